@@ -42,6 +42,7 @@ mod runbooks;
 mod scaling;
 mod scheduled_backups;
 mod secret;
+mod slowness;
 mod split;
 mod starts;
 mod survey;

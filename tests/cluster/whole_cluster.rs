@@ -260,5 +260,5 @@ async fn processes_of_the_last_release_are_named_as_too_old_and_show_their_versi
         put(&mut cluster.client(&[through]).await?, format!("through-{through}"), "").await?;
         says("log", &at, 0, &format!("127.0.0.1 created through-{through}")).await?;
     }
-    says("top --once", &at, 0, "4 members").await.map(drop)
+    says("top --once", &at, 0, "2 members and 2 replicas").await.map(drop)
 }

@@ -238,6 +238,27 @@ test('an operator looks at a cluster through a follower', async (t) => {
     await picture(page, 'hottest-keys');
   });
 
+  await t.test('the errors and the watchers of other members are in Slow and Clients', async (t) => {
+    const watching = new AbortController();
+    t.after(() => watching.abort());
+    const create_request = { key: base64('/shop/'), range_end: base64('/shop0') };
+    await fetch(`${leading.url}/v3/watch`, {
+      method: 'POST',
+      body: JSON.stringify({ create_request }),
+      signal: watching.signal,
+    });
+    await page.goto(`${console}#clients`);
+    await page.getByRole('link', { name: '/shop/*' }).waitFor();
+    await pictures(page, 'clients');
+    await page.getByLabel('Watching key or prefix').fill('/shop/orders/1');
+    await sees(page, '1 connection with 1 watch.');
+    for (let attempt = 0; attempt < 10; attempt++)
+      await leading.call('kv/put', { key: base64('/session'), lease: 404 }).catch(() => {});
+    await page.goto(`${console}#slow`);
+    await page.getByRole('list', { name: 'Causes' }).getByText('requested lease not found').waitFor();
+    await pictures(page, 'slow');
+  });
+
   await t.test('all of it works by keyboard', async () => {
     await page.goto(`${console}#cluster`);
     await page.reload();
@@ -262,6 +283,8 @@ test('an operator looks at a cluster through a follower', async (t) => {
       search: 'keys?find=web',
       root: 'keys',
       top: 'top?by=method',
+      slow: 'slow',
+      clients: 'clients',
       leases: 'leases',
       locks: 'locks',
     };

@@ -25,11 +25,13 @@ const OF_ETCD: [&str; 3] = ["ctl", "gateway", "grpc-proxy"];
 const LIKE_ETCDCTL: [&str; 4] = ["del", "get", "put", "watch"];
 
 /// The commands whose long help repeats a guide. The page has its first paragraph, and a link.
-const GUIDES: [(&str, &str); 6] = [
+const GUIDES: [(&str, &str); 8] = [
     ("check linearizability", "linearizability.md"),
     ("migrate cluster", "migrate-from-etcd.md"),
     ("replica promote", "replicas.md"),
     ("tenant set", "tenants.md"),
+    ("slow", "inspect.md#why-is-it-slow"),
+    ("clients", "inspect.md#connections-and-watches"),
     ("top", "inspect.md#find-a-heavy-client"),
     ("undo", "undo.md"),
 ];

@@ -1,10 +1,12 @@
 //! The budget of a member, its clients, and their permits.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use crate::connection::{ALLOWANCE, Allowance, Arrivals, Connection, SMALL, Windows};
@@ -201,6 +203,8 @@ struct Shared {
     gauge: Arc<Gauge>,
     refusals: Refusals,
     stalled_readers: AtomicU64,
+    /// For each connection whose client does not read, by its ID: the seconds for which it has not.
+    unread: Mutex<BTreeMap<u64, u32>>,
     arrivals: Arrivals,
     /// Those that run, and those that wait for their turn.
     disk_reads: AtomicUsize,
@@ -235,6 +239,7 @@ impl Budget {
             gauge,
             refusals,
             stalled_readers,
+            unread: Mutex::default(),
             arrivals,
             disk_reads,
         }));
@@ -491,6 +496,12 @@ impl Budget {
 
     /// Whether to end a response whose client has read nothing for so many seconds. If so, it is counted.
     pub fn gives_up_reader(&self, connection: &Connection, seconds: u32) -> bool {
+        // The first tick can come at once.
+        if seconds > 1 {
+            let mut unread = self.0.unread.lock();
+            let longest = unread.entry(connection.id()).or_default();
+            *longest = seconds.max(*longest);
+        }
         let holds = |resource| connection.held(resource) > 0;
         let is_in_the_way = || {
             [Responses, Parts, Calls].into_iter().any(holds) && self.is_short()
@@ -500,6 +511,11 @@ impl Budget {
             || seconds >= LIST_SECONDS && connection.has_open_list();
         self.0.stalled_readers.fetch_add(u64::from(gives_up), Relaxed);
         gives_up
+    }
+
+    /// The connections that have left a response unread since the last call, by their IDs, with the seconds for which they have.
+    pub fn take_unread(&self) -> BTreeMap<u64, u32> {
+        std::mem::take(&mut self.0.unread.lock())
     }
 
     /// Whether to end a request of which nothing has arrived for so many seconds.

@@ -71,7 +71,8 @@ impl Connection {
         Connection(Arc::new(Account { id: NEXT.fetch_add(1, Relaxed), address, ..Account::default() }))
     }
 
-    pub(crate) fn id(&self) -> u64 {
+    /// A number that no other connection of this process has.
+    pub fn id(&self) -> u64 {
         self.0.id
     }
 

@@ -97,6 +97,12 @@ impl KeyRange {
         matches!(self, KeyRange::Empty)
     }
 
+    /// Whether a key is in both ranges.
+    pub fn overlaps(&self, other: &KeyRange) -> bool {
+        let first = self.start().max(other.start());
+        self.contains(first) && other.contains(first)
+    }
+
     /// The smallest key that may be in the range; the empty string when there is none.
     pub fn start(&self) -> &[u8] {
         match self {

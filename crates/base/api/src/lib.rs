@@ -33,6 +33,8 @@
 //! `backend` and `bolt` do not use this crate: they have types of their own.
 
 pub mod access;
+pub mod activity;
+pub mod clients;
 pub mod codec;
 pub mod confirmation;
 pub mod diagnosis;
@@ -48,6 +50,7 @@ pub mod raft_request;
 pub mod raw_text;
 pub mod secrets;
 pub mod settings;
+pub mod slowness;
 pub mod tenants;
 mod txn_request;
 pub mod undo;

@@ -196,6 +196,8 @@ impl Method {
             Log                  => (Root,       Page,   LEARNER | CONSOLE | REPEAT,           &["inspect/log"]),
             Locks                => (Root,       Page,   LEARNER | CONSOLE | REPEAT,           &["inspect/locks"]),
             Top                  => (Root,       Short,  LEARNER | NO_WAIT | CONSOLE | REPEAT, &["inspect/top"]),
+            Slow                 => (Root,       Page,   LEARNER | NO_WAIT | CONSOLE | REPEAT, &["inspect/slow"]),
+            Clients              => (Root,       Page,   LEARNER | NO_WAIT | CONSOLE | REPEAT, &["inspect/clients"]),
             Curves               => (Root,       Short,  LEARNER | NO_WAIT | CONSOLE,          &["inspect/curves"]),
             Settings             => (Root,       Short,  LEARNER | NO_WAIT | CONSOLE | REPEAT, &["inspect/settings"]),
 

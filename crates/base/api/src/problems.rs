@@ -245,6 +245,16 @@ pub fn of_quota(used: u64, quota: u64) -> Option<Problem> {
     })
 }
 
+/// For example `expires within 3 days`. None for a certificate that lasts long enough. Both times are in seconds since 1970.
+pub fn expiry_in_words(expiry: i64, now: i64) -> Option<String> {
+    match expiry.saturating_sub(now) {
+        CERTIFICATE_NOTICE.. => None,
+        ..0 => Some("has expired".to_owned()),
+        0..86_400 => Some("expires within a day".to_owned()),
+        left => Some(format!("expires within {} days", left / 86_400 + 1)),
+    }
+}
+
 /// Judges certificates at `now`, in seconds since 1970.
 pub fn of_certificates(certificates: &Certificates, now: i64) -> Vec<Problem> {
     let failures = certificates.failures.iter().map(|error| {
@@ -254,12 +264,7 @@ pub fn of_certificates(certificates: &Certificates, now: i64) -> Vec<Problem> {
         ))
     });
     let expiries = certificates.expiries.iter().filter_map(|CertificateExpiry { description, time }| {
-        let when = match time.saturating_sub(now) {
-            CERTIFICATE_NOTICE.. => return None,
-            ..0 => "has expired".to_owned(),
-            0..86_400 => "expires within a day".to_owned(),
-            left => format!("expires within {} days", left / 86_400 + 1),
-        };
+        let when = expiry_in_words(*time, now)?;
         Some(Kind::CertificateExpires.with(format!(
             "The {description} {when}. Replace the file; no restart is needed. If `cairn init` issued the \
              certificate, run `cairn init` again to renew it, and `cairn apply` to install it."

@@ -9,8 +9,9 @@ use protox::prost_reflect::prost_types::FileDescriptorSet;
 use protox::prost_reflect::{DescriptorPool, Kind};
 
 /// Every file that a message or a service lives in.
-const FILES: [&str; 14] = [
+const FILES: [&str; 15] = [
     "authpb/auth.proto",
+    "cairnpb/activity.proto",
     "cairnpb/inspect.proto",
     "cairnpb/log.proto",
     "etcdserverpb/etcdserver.proto",

@@ -2,12 +2,14 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use admission::Connection;
 use api::Method;
 use http::header::USER_AGENT;
 use http::{Extensions, HeaderMap, HeaderName, HeaderValue};
 use ports::calls::{self, CallCounters};
+use server::OpenConnection;
 use service::Credentials;
 
 use crate::access::{self, ClientAddress, ClientCertificate};
@@ -36,7 +38,13 @@ pub(crate) struct Caller {
     pub(crate) wants_kept_history: bool,
     pub(crate) wants_confirmation: bool,
     pub(crate) accepts_differing_data: bool,
+    /// Whether the method is one of the Inspect service.
+    pub(crate) is_inspection: bool,
     pub(crate) connection: Connection,
+    /// The connection as `cairn clients` lists it.
+    pub(crate) listed: Option<Arc<OpenConnection>>,
+    /// Whether `listed` has the user of these credentials.
+    is_identified: AtomicBool,
     pub(crate) remote: Option<SocketAddr>,
     pub(crate) common_name: Option<String>,
     pub(crate) user_agent: Option<HeaderValue>,
@@ -61,7 +69,14 @@ impl Caller {
             .iter()
             .all(|&name| headers.get_all(name).iter().any(names_gzip));
         let is_go = |agent: &HeaderValue| agent.to_str().is_ok_and(|agent| agent.contains("grpc-go/"));
+        let listed = extensions.get::<Arc<OpenConnection>>().cloned();
+        if let Some(listed) = &listed {
+            listed.identify("", headers.get(USER_AGENT).map_or(&[], HeaderValue::as_bytes));
+        }
         Caller {
+            listed,
+            is_identified: AtomicBool::new(false),
+            is_inspection: method.service() == Method::Slow.service(),
             // A proxy in Go has that user agent too, and the JSON gateway passes on any.
             wants_padding: headers.get(USER_AGENT).is_some_and(is_go)
                 && headers.contains_key("client-api-version")
@@ -84,6 +99,16 @@ impl Caller {
             common_name: extensions.get().map(|client: &ClientCertificate| client.common_name.clone()),
             user_agent: headers.get(USER_AGENT).cloned(),
             forwarded_for: headers.get(FORWARDED_FOR).cloned(),
+        }
+    }
+
+    /// Lists the connection under `user`, unless that is empty. Credentials have one user, so only the first call costs anything.
+    pub(crate) fn identify(&self, user: &str) {
+        if !user.is_empty()
+            && !self.is_identified.swap(true, Ordering::Relaxed)
+            && let Some(listed) = &self.listed
+        {
+            listed.identify(user, self.user_agent.as_ref().map_or(&[], HeaderValue::as_bytes));
         }
     }
 }

@@ -11,6 +11,7 @@
 mod authors;
 mod browse;
 mod budget;
+mod clients;
 mod cluster;
 mod diff;
 mod locks;
@@ -19,6 +20,7 @@ mod overview;
 mod problems;
 mod render;
 mod settings;
+mod slow;
 mod tenant;
 mod top;
 mod ttls;
@@ -44,6 +46,7 @@ use crate::services::Handlers;
 use crate::status;
 
 pub(crate) use browse::{browse, permissions};
+pub(crate) use clients::clients;
 pub(crate) use cluster::{members, report_to_peers};
 pub(crate) use diff::diff;
 pub(crate) use log::log;
@@ -51,6 +54,7 @@ pub(crate) use overview::examine_replica;
 pub use overview::scrape;
 pub(crate) use render::render;
 pub(crate) use settings::settings;
+pub(crate) use slow::slow;
 pub(crate) use tenant::change_tenant;
 
 /// How many parts, versions or locks an answer has if the client does not say.
@@ -262,7 +266,7 @@ pub(crate) async fn top(
 ) -> Result<TopResponse, Status> {
     match request.whole_cluster {
         true => cluster::top_of_all(&handlers.member, &handlers.observers.load, call, request).await,
-        false => top::top(&handlers.member, &handlers.observers.load, request),
+        false => top::top(&handlers.member, &handlers.observers.load, &request),
     }
 }
 

@@ -7,21 +7,28 @@
 //! may be wrong. They begin anew every five seconds, so what was heavy yesterday hides nothing; answers cover the last five to ten.
 //! Single keys are too many for that table, so each thread keeps its own heaviest keys, which are merged on request.
 //!
+//! The sums for a prefix come from the heaviest entries with all four names. An entry knows only the folder of its keys, so a prefix
+//! that is no folder is *tracked*: from the first request for it on, its keys get a second entry.
+//!
 //! | module | contents |
 //! |---|---|
+//! | `names` | the names of rows and entries |
 //! | `heaviest` | the names with the most calls |
+//! | `event_sampler` | which watch events are counted under their keys |
 //! | `curves` | the last hour |
 
 mod curves;
+mod event_sampler;
 mod heaviest;
+mod names;
 
 use std::cell::Cell;
-use std::net::IpAddr;
 use std::ops::AddAssign;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use api::Method;
+use api::cairnpb::Activity;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use service::operations::{KeyOperation, OperationKind};
 
@@ -29,6 +36,10 @@ pub(crate) use curves::Point;
 use curves::{Curves, Times};
 use heaviest::Heaviest;
 pub(crate) use heaviest::Row;
+pub(crate) use names::{By, Who, folder, has_no_subfolders, shown};
+use names::{Scope, Unpacked};
+
+use crate::activity::Journal;
 
 /// A table with a fast hash function, since every call looks up its names. Each has a few thousand rows at most.
 type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
@@ -39,13 +50,17 @@ pub(crate) const SLICE: Duration = Duration::from_secs(5);
 /// The most different callers and folders in the table of a thread.
 const SLOT_ROWS: usize = 1_000;
 
-/// The bytes of a name that count. Longer ones with the same beginning are one.
-const NAME_BYTES: usize = 128;
+/// The bytes of a key that count. Longer ones with the same beginning are one.
+pub(crate) const KEY_BYTES: usize = 256;
 
-/// The same for single keys.
-const KEY_BYTES: usize = 256;
+/// One in so many operations on the same key is reported as a sign of a hot key.
+pub(crate) const HOT_KEY_STEP: u64 = 16;
 
-/// What somebody did.
+/// The most prefixes that are tracked at once, and for how long one is tracked after the last request for it.
+const MAX_TRACKED: usize = 8;
+const TRACKING: Duration = Duration::from_secs(10);
+
+/// The calls of a row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
     /// Reads of one key, and calls without keys that change nothing.
@@ -57,17 +72,39 @@ pub(crate) struct Counts {
     pub(crate) events: u64,
     /// Keys and values that were sent or returned.
     pub(crate) bytes: u64,
+    /// The reads, writes and lists of calls that have failed.
+    pub(crate) failures: u32,
+    /// Those of calls that are timed, with the sum of their times and the longest one, in microseconds.
+    pub(crate) timed: u32,
+    pub(crate) micros: u64,
+    pub(crate) slowest: u64,
 }
 
 impl Counts {
-    /// A call without keys.
-    pub(crate) fn of(is_write: bool, bytes: usize) -> Self {
+    /// What each operation of a call inherits from it. `took` is None for a call that is not timed.
+    pub(crate) fn of_outcome(has_failed: bool, took: Option<Duration>) -> Self {
+        let micros = took.map_or(0, |took| took.as_secs() * 1_000_000 + u64::from(took.subsec_micros()));
+        Self {
+            failures: has_failed.into(),
+            timed: took.is_some().into(),
+            micros,
+            slowest: micros,
+            ..Self::default()
+        }
+    }
+
+    /// A call without keys that had this outcome.
+    pub(crate) fn without_keys(self, is_write: bool, bytes: usize) -> Self {
         let writes = u64::from(is_write);
-        Self { reads: 1 - writes, writes, bytes: bytes as u64, ..Self::default() }
+        Self { reads: 1 - writes, writes, bytes: bytes as u64, ..self }
+    }
+
+    fn operations(&self) -> u64 {
+        self.reads + self.writes + self.lists
     }
 
     fn calls(&self) -> u64 {
-        self.reads + self.writes + self.lists + self.events
+        self.operations() + self.events
     }
 }
 
@@ -78,64 +115,38 @@ impl AddAssign for Counts {
         self.lists += other.lists;
         self.events += other.events;
         self.bytes += other.bytes;
+        self.failures += other.failures;
+        self.timed += other.timed;
+        self.micros += other.micros;
+        self.slowest = self.slowest.max(other.slowest);
     }
-}
-
-/// Who does it, and by which method.
-#[derive(Clone, Copy)]
-pub(crate) struct Who<'a> {
-    /// The method's index in [`Method::ALL`].
-    pub(crate) number: usize,
-    /// None on a Unix socket.
-    pub(crate) address: Option<IpAddr>,
-    pub(crate) agent: &'a [u8],
-    pub(crate) user: &'a str,
-}
-
-/// The names by which calls are added up.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum By {
-    Folder,
-    Client,
-    User,
-    Method,
-    Key,
-}
-
-/// The folder of a key: two names deep at most, with the separator at its end. A key without slashes is in the folder
-/// that ends at its first other separator, if it has one.
-///
-/// ```text
-/// /registry/pods/default/web   /registry/pods/
-/// app/colour                   app/
-/// session:17                   session:
-/// colour
-/// ```
-pub(crate) fn folder(key: &[u8]) -> &[u8] {
-    let names = if key.first() == Some(&b'/') { 3 } else { 2 };
-    let key = &key[..key.len().min(NAME_BYTES)];
-    let mut ends = key.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at + 1);
-    let mut end = 0;
-    for _ in 0..names {
-        end = ends.next().unwrap_or(end);
-    }
-    if end == 0 {
-        let colon = key.iter().position(|byte| *byte == b':');
-        end = colon.or_else(|| key.iter().position(|byte| b"-_.|".contains(byte))).map_or(0, |at| at + 1);
-    }
-    &key[..end]
 }
 
 /// The counts of a member.
 pub(crate) struct Load {
     slots: Vec<Mutex<Slot>>,
     state: Mutex<State>,
+    /// The number of the current slice.
+    slice: AtomicUsize,
 }
 
 struct State {
     now: Slice,
     before: Slice,
     curves: Curves,
+    /// The one that was asked for last comes last.
+    tracked: Vec<Tracked>,
+    /// The scope of the next tracked prefix.
+    next_scope: Scope,
+}
+
+/// A prefix that is no folder, and whose keys are counted for that reason.
+#[derive(Clone)]
+struct Tracked {
+    prefix: Bytes,
+    scope: Scope,
+    since: Instant,
+    asked: Instant,
 }
 
 /// The heaviest of some seconds.
@@ -144,24 +155,36 @@ struct Slice {
     total: Counts,
     /// In the order of [`By`], without keys.
     heaviest: [Heaviest; 4],
+    /// The entries with a folder, by their whole names, and the calls of all of those.
+    entries: Heaviest,
+    entry_calls: u64,
 }
 
 impl Slice {
     fn new() -> Self {
-        Self { began: Instant::now(), total: Counts::default(), heaviest: Default::default() }
+        Self {
+            began: Instant::now(),
+            total: Counts::default(),
+            heaviest: Default::default(),
+            entries: Heaviest::default(),
+            entry_calls: 0,
+        }
     }
 }
 
 /// What a thread has counted since its table was last emptied.
 #[derive(Default)]
 pub(crate) struct Slot {
-    /// By method, client, user and folder, as [`Slot::add`] writes them.
+    /// By method, client, user and folder, as [`names::pack`] writes them.
     counts: HashMap<Box<[u8]>, Counts>,
     /// The name under construction.
     name: Vec<u8>,
     /// The heaviest keys of the current slice and of the one before.
     keys: [Heaviest; 2],
     times: Times,
+    /// A copy of [`State::tracked`].
+    tracked: Vec<Tracked>,
+    pub(crate) journal: Journal,
 }
 
 /// The answer to who does most.
@@ -175,8 +198,15 @@ pub(crate) struct Top {
 impl Load {
     /// For so many threads.
     pub(crate) fn new(threads: usize) -> Self {
-        let state = State { now: Slice::new(), before: Slice::new(), curves: Curves::default() };
-        Self { slots: (0..threads.max(1)).map(|_| Mutex::default()).collect(), state: Mutex::new(state) }
+        let state = State {
+            now: Slice::new(),
+            before: Slice::new(),
+            curves: Curves::default(),
+            tracked: Vec::new(),
+            next_scope: Scope::FIRST_PREFIX,
+        };
+        let slots = (0..threads.max(1)).map(|_| Mutex::default()).collect();
+        Self { slots, state: Mutex::new(state), slice: AtomicUsize::new(0) }
     }
 
     /// Counts in the table of this thread.
@@ -199,6 +229,17 @@ impl Load {
         }
     }
 
+    /// Calls `count` for those of the next `events` watch events that are to be counted under their keys, as
+    /// [`event_sampler::sample`] does.
+    pub(crate) fn sample_events(&self, events: usize, count: impl FnMut(usize, u64)) {
+        event_sampler::sample(self.slice.load(Ordering::Relaxed), events, count);
+    }
+
+    /// Takes the remarkable calls of all threads.
+    pub(crate) fn take_journals(&self) -> impl Iterator<Item = Activity> {
+        self.slots.iter().map(|slot| std::mem::take(&mut slot.lock().journal)).map(Journal::into_activity)
+    }
+
     /// Takes what all threads have counted.
     fn gather(&self, state: &mut State) {
         for slot in &self.slots {
@@ -213,35 +254,74 @@ impl Load {
     pub(crate) fn tick(&self, time: i64, db_size: u64) {
         let mut state = self.state.lock();
         self.gather(&mut state);
+        self.slice.fetch_add(1, Ordering::Relaxed);
+        state.tracked.retain(|one| one.asked.elapsed() < TRACKING);
         for slot in &self.slots {
             let mut slot = slot.lock();
+            slot.tracked.clone_from(&state.tracked);
             let current = std::mem::take(&mut slot.keys[0]);
             let expired = std::mem::replace(&mut slot.keys[1], current);
             drop(slot);
             drop(expired);
         }
-        let State { now, before, curves } = &mut *state;
+        let State { now, before, curves, .. } = &mut *state;
         let (calls, took) = (now.total, now.began.elapsed());
         *before = std::mem::replace(now, Slice::new());
         curves.end_step(calls, took, time, db_size);
     }
 
-    /// Who did most in the last seconds.
-    pub(crate) fn top(&self, by: By, limit: usize) -> Top {
+    /// Who did most in the last seconds, on the keys with a prefix. If that is empty, calls without keys count too.
+    pub(crate) fn top(&self, by: By, prefix: &[u8], limit: usize) -> Top {
+        let prefix = &prefix[..prefix.len().min(KEY_BYTES)];
         let mut state = self.state.lock();
         self.gather(&mut state);
-        let slices = [&state.before, &state.now];
-        let mut counts = Counts::default();
-        slices.iter().for_each(|slice| counts += slice.total);
+        let mut since = state.before.began;
         let (mut rows, error) = if by == By::Key {
             // Copies, so that no thread waits for the merge.
             let keys: Vec<Heaviest> = self.slots.iter().flat_map(|slot| slot.lock().keys.clone()).collect();
-            heaviest::merged(&keys.iter().collect::<Vec<_>>())
+            let (mut rows, error) = heaviest::merged(&keys.iter().collect::<Vec<_>>());
+            rows.retain(|(key, _)| key.starts_with(prefix));
+            (rows, error)
+        } else if prefix.is_empty() {
+            heaviest::merged(&[&state.before, &state.now].map(|slice| &slice.heaviest[by as usize]))
+        } else if folder(prefix) == prefix {
+            state.sum_entries(by, |scope, folder| {
+                [Scope::ALL, Scope::FOLDERS].contains(&scope) && folder.starts_with(prefix)
+            })
         } else {
-            heaviest::merged(&slices.map(|slice| &slice.heaviest[by as usize]))
+            let tracked = self.track(&mut state, prefix);
+            since = since.max(tracked.since);
+            state.sum_entries(by, |scope, _| scope == tracked.scope)
         };
+        let mut counts = Counts::default();
+        if prefix.is_empty() {
+            [&state.before, &state.now].iter().for_each(|slice| counts += slice.total);
+        } else {
+            rows.iter().for_each(|(_, row)| counts += row.counts);
+        }
         rows.truncate(limit);
-        Top { seconds: state.before.began.elapsed().as_secs_f64(), rows, total: Row { counts, error } }
+        Top { seconds: since.elapsed().as_secs_f64(), rows, total: Row { counts, error } }
+    }
+
+    /// Begins to track a prefix, or goes on with it.
+    fn track(&self, state: &mut State, prefix: &[u8]) -> Tracked {
+        let now = Instant::now();
+        let known =
+            state.tracked.iter().position(|one| one.prefix == prefix).map(|at| state.tracked.remove(at));
+        let tracked = known.map_or_else(
+            || {
+                let scope = state.next_scope;
+                state.next_scope = scope.0.checked_add(1).map_or(Scope::FIRST_PREFIX, Scope);
+                Tracked { prefix: Bytes::copy_from_slice(prefix), scope, since: now, asked: now }
+            },
+            |known| Tracked { asked: now, ..known },
+        );
+        if state.tracked.len() == MAX_TRACKED {
+            state.tracked.remove(0);
+        }
+        state.tracked.push(tracked.clone());
+        self.slots.iter().for_each(|slot| slot.lock().tracked.clone_from(&state.tracked));
+        tracked
     }
 
     /// The last hour, oldest first.
@@ -250,51 +330,80 @@ impl Load {
     }
 }
 
+impl State {
+    /// Adds up the entries whose scope and folder are `wanted`. The error of each row is the calls of all entries that were dropped.
+    fn sum_entries(&self, by: By, wanted: impl Fn(Scope, &[u8]) -> bool) -> (Vec<(Vec<u8>, Row)>, u64) {
+        let mut dropped = self.before.entry_calls + self.now.entry_calls;
+        let mut sums: HashMap<&[u8], Counts> = HashMap::default();
+        for (name, counts) in self.before.entries.rows().chain(self.now.entries.rows()) {
+            dropped -= counts.calls();
+            let Unpacked { method, client, user, place } = Unpacked::of(name);
+            if let Some((_, folder)) = place.filter(|(scope, folder)| wanted(*scope, folder)) {
+                *sums.entry([folder, client, user, method][by as usize]).or_default() += counts;
+            }
+        }
+        let rows = sums.into_iter().map(|(name, counts)| (name.to_vec(), Row { counts, error: dropped }));
+        (heaviest::sorted(rows.collect()), dropped)
+    }
+}
+
 impl Slot {
-    /// Counts what somebody did in a folder; none if it was not about keys.
+    /// Counts what a client did in a folder. That is None for calls without keys, and for events whose folder is not known.
     pub(crate) fn add(&mut self, who: Who<'_>, folder: Option<&[u8]>, counts: Counts) {
-        let name = &mut self.name;
-        name.clear();
-        // Two lengths below 256 come first.
-        let agent = &who.agent[..who.agent.len().min(NAME_BYTES)];
-        let user = &who.user.as_bytes()[..who.user.len().min(NAME_BYTES)];
-        name.extend([who.number as u8, agent.len() as u8, user.len() as u8]);
-        match who.address {
-            None => name.push(0),
-            Some(IpAddr::V4(address)) => {
-                name.push(4);
-                name.extend(address.octets());
-            }
-            Some(IpAddr::V6(address)) => {
-                name.push(16);
-                name.extend(address.octets());
-            }
-        }
-        name.extend_from_slice(agent);
-        name.extend_from_slice(user);
-        if let Some(folder) = folder {
-            name.push(b'/');
-            name.extend_from_slice(folder);
-        }
-        match self.counts.get_mut(&name[..]) {
+        self.add_entry(who, folder.map(|folder| (Scope::ALL, folder)), counts);
+    }
+
+    fn add_entry(&mut self, who: Who<'_>, place: Option<(Scope, &[u8])>, counts: Counts) {
+        names::pack(who, place, &mut self.name);
+        match self.counts.get_mut(&self.name[..]) {
             Some(held) => *held += counts,
-            None => _ = self.counts.insert(name.as_slice().into(), counts),
+            None => _ = self.counts.insert(self.name.as_slice().into(), counts),
         }
     }
 
-    /// Counts operations on keys, each by itself. `bytes` are those that belong to no single operation, and count for the first.
-    pub(crate) fn add_operations(&mut self, who: Who<'_>, operations: &[KeyOperation], bytes: usize) {
+    /// Counts under a key, and under the tracked prefixes of that key. Returns the operations that the key's row has now.
+    fn add_to_key(&mut self, who: Who<'_>, key: &[u8], counts: Counts) -> u64 {
+        for at in 0..self.tracked.len() {
+            let Tracked { prefix, scope, .. } = &self.tracked[at];
+            if key.starts_with(prefix) {
+                self.add_entry(who, Some((*scope, names::folder_below(prefix, key))), counts);
+            }
+        }
+        self.keys[0].add(&key[..key.len().min(KEY_BYTES)], counts).operations()
+    }
+
+    /// Counts sampled events under their key, which [`Slot::add`] has counted for their client. It has counted them in their folder
+    /// too, if it `has_folder`.
+    pub(crate) fn add_events(&mut self, who: Who<'_>, key: &[u8], has_folder: bool, counts: Counts) {
+        self.add_to_key(who, key, counts);
+        if !has_folder {
+            self.add_entry(who, Some((Scope::FOLDERS, folder(key))), counts);
+        }
+    }
+
+    /// Counts operations on keys, each by itself and with the `outcome` of their call. `bytes` are those that belong to no single
+    /// operation, and count for the first. Returns an operation that has completed a [`HOT_KEY_STEP`] of its key.
+    pub(crate) fn add_operations<'a>(
+        &mut self,
+        who: Who<'_>,
+        operations: &'a [KeyOperation],
+        outcome: Counts,
+        bytes: usize,
+    ) -> Option<&'a KeyOperation> {
         let mut counts = Counts::default();
+        let mut frequent = None;
         for (at, operation) in operations.iter().enumerate() {
             let bytes = operation.bytes + if at == 0 { bytes } else { 0 };
-            let mut one = Counts { bytes: bytes as u64, ..Counts::default() };
+            let mut one = Counts { bytes: bytes as u64, ..outcome };
             match operation.kind {
                 OperationKind::Put | OperationKind::Delete => one.writes = 1,
                 OperationKind::Range if operation.range_end.is_empty() => one.reads = 1,
                 OperationKind::Range => one.lists = 1,
                 OperationKind::Watch | OperationKind::Named => {}
             }
-            self.keys[0].add(&operation.key[..operation.key.len().min(KEY_BYTES)], one);
+            if self.add_to_key(who, &operation.key, one) % HOT_KEY_STEP == HOT_KEY_STEP - 1 {
+                frequent = Some(operation);
+            }
             counts += one;
             let here = folder(&operation.key);
             // Neighbours in one folder are counted together.
@@ -302,85 +411,46 @@ impl Slot {
                 self.add(who, Some(here), std::mem::take(&mut counts));
             }
         }
+        frequent
     }
 
     /// Notes the time of a call that was answered once.
-    pub(crate) fn took(&mut self, took: Duration) {
-        self.times.add(took);
+    pub(crate) fn took(&mut self, micros: u64) {
+        self.times.add(micros);
     }
 }
 
 impl Slice {
     fn add(&mut self, counted: &HashMap<Box<[u8]>, Counts>) {
+        let [folders, clients, users, methods] = &mut self.heaviest;
         for (name, &counts) in counted {
-            self.total += counts;
-            let [method, client, user, folder] = parts(name);
-            let [folders, clients, users, methods] = &mut self.heaviest;
-            if let Some((_, folder)) = folder.split_first() {
-                folders.add(folder, counts);
+            let Unpacked { method, client, user, place } = Unpacked::of(name);
+            if let Some((scope, folder)) = place {
+                self.entries.add(name, counts);
+                self.entry_calls += counts.calls();
+                if [Scope::ALL, Scope::FOLDERS].contains(&scope) {
+                    folders.add(folder, counts);
+                }
             }
-            clients.add(client, counts);
-            users.add(user, counts);
-            methods.add(method, counts);
+            if place.is_none_or(|(scope, _)| scope == Scope::ALL) {
+                self.total += counts;
+                clients.add(client, counts);
+                users.add(user, counts);
+                methods.add(method, counts);
+            }
         }
-    }
-}
-
-/// What [`Slot::add`] has written: the method, the client's address with its length and the agent, the user, and the folder.
-fn parts(name: &[u8]) -> [&[u8]; 4] {
-    let (agent, user, address) = (usize::from(name[1]), usize::from(name[2]), usize::from(name[3]));
-    let (client, rest) = name[3..].split_at(1 + address + agent);
-    let (user, folder) = rest.split_at(user);
-    [&name[..1], client, user, folder]
-}
-
-/// The name of a row as people read it.
-pub(crate) fn shown(by: By, name: &[u8]) -> String {
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    match (by, name) {
-        (By::Folder | By::User | By::Key, name) => text(name),
-        (By::Method, &[number, ..]) => {
-            let method = Method::ALL.get(usize::from(number));
-            method.map(|method| method.path()[1..].to_owned()).unwrap_or_default()
-        }
-        (By::Client, &[4, a, b, c, d, ref agent @ ..]) => {
-            format!("{} {}", IpAddr::from([a, b, c, d]), text(agent)).trim_end().to_owned()
-        }
-        (By::Client, &[16, ref rest @ ..]) if rest.len() >= 16 => {
-            let (address, agent) = rest.split_at(16);
-            let address: [u8; 16] = address.try_into().unwrap_or_default();
-            format!("{} {}", IpAddr::from(address), text(agent)).trim_end().to_owned()
-        }
-        (By::Client, name) => {
-            format!("unix {}", text(name.get(1..).unwrap_or_default())).trim_end().to_owned()
-        }
-        (By::Method, []) => String::new(),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
+    use std::collections::BTreeMap;
+    use std::net::IpAddr;
+
+    use api::Method;
+    use testkit::Random;
 
     use super::*;
-
-    #[test]
-    fn folders_are_two_names_deep() {
-        for (key, expected) in [
-            ("/registry/pods/default/web", "/registry/pods/"),
-            ("/registry/pods/", "/registry/pods/"),
-            ("/registry/ranges", "/registry/"),
-            ("app/colour", "app/"),
-            ("app/a/b/c", "app/a/"),
-            ("colour", ""),
-            ("user-session:17:a", "user-session:"),
-            ("job_17", "job_"),
-            ("/", "/"),
-            ("", ""),
-        ] {
-            assert_eq!(folder(key.as_bytes()), expected.as_bytes(), "{key}");
-        }
-    }
 
     #[test]
     fn calls_are_added_up_by_each_name() {
@@ -394,11 +464,16 @@ mod tests {
         let put =
             |key: &'static str| KeyOperation::on(OperationKind::Put, Bytes::from_static(key.as_bytes()));
         load.slot(|slot| {
-            slot.add_operations(who("ann", Some([10, 0, 0, 7])), &[put("a/b"), put("a/c"), put("d")], 9);
-            slot.add(who("", None), None, Counts::of(false, 1));
+            slot.add_operations(
+                who("ann", Some([10, 0, 0, 7])),
+                &[put("a/b"), put("a/c"), put("d")],
+                Counts::default(),
+                9,
+            );
+            slot.add(who("", None), None, Counts::default().without_keys(false, 1));
         });
         let top = |by| {
-            let Top { rows, total, .. } = load.top(by, 10);
+            let Top { rows, total, .. } = load.top(by, b"", 10);
             assert_eq!((total.counts.reads, total.counts.writes, total.counts.bytes), (1, 3, 10));
             let row = |(name, row): (Vec<u8>, Row)| (shown(by, &name), row.counts.reads + row.counts.writes);
             rows.into_iter().map(row).collect::<Vec<_>>()
@@ -413,6 +488,60 @@ mod tests {
         assert_eq!(top(By::Method), rows(&[("etcdserverpb.KV/Put", 4)]));
     }
 
+    /// The truth is a list of all operations and events.
+    #[test]
+    fn each_column_is_right_in_every_grouping_and_for_every_prefix() {
+        const KEYS: [&str; 7] =
+            ["/r/pods/a/1", "/r/pods/a/2", "/r/pods/b/1", "/r/pot", "/r/x/1", "job:1", "jam"];
+        const PREFIXES: [&str; 8] = ["", "/r/", "/r/pods/", "/r/pods/a/", "/r/po", "j", "job:", "/none/"];
+        for seed in 0..20 {
+            let (load, mut random) = (Load::new(1), Random::new(seed));
+            PREFIXES.iter().for_each(|prefix| _ = load.top(By::User, prefix.as_bytes(), 1));
+            let mut truth = Vec::new();
+            for _ in 0..300 {
+                let (key, user) = (random.pick(&KEYS), random.pick(&["ann", "bob"]));
+                let who = Who { number: Method::Put as usize, address: None, agent: user.as_bytes(), user };
+                let took = Duration::from_micros(random.below(9_000));
+                let outcome = Counts::of_outcome(random.one_in(5), Some(took));
+                let event = Counts { events: 1, bytes: 7, ..Counts::default() };
+                let counts = match random.below(3) {
+                    0 => {
+                        let put = [KeyOperation::on(OperationKind::Put, key.into())];
+                        load.slot(|slot| _ = slot.add_operations(who, &put, outcome, 5));
+                        Counts { writes: 1, bytes: 5, ..outcome }
+                    }
+                    kind => {
+                        let folder = (kind == 1).then(|| folder(key.as_bytes()));
+                        load.slot(|slot| slot.add(who, folder, event));
+                        load.slot(|slot| slot.add_events(who, key.as_bytes(), folder.is_some(), event));
+                        event
+                    }
+                };
+                truth.push((key, user, counts));
+            }
+            for (prefix, by) in
+                PREFIXES.iter().flat_map(|prefix| [By::Key, By::User, By::Folder].map(|by| (prefix, by)))
+            {
+                let (mut expected, mut total) = (BTreeMap::<&[u8], Counts>::new(), Counts::default());
+                for (key, user, counts) in truth.iter().filter(|(key, ..)| key.starts_with(prefix)) {
+                    let (prefix, key) = (prefix.as_bytes(), key.as_bytes());
+                    let name = match by {
+                        By::Key => key,
+                        By::Folder if folder(prefix) == prefix => folder(key),
+                        By::Folder => names::folder_below(prefix, key),
+                        _ => user.as_bytes(),
+                    };
+                    *expected.entry(name).or_default() += *counts;
+                    total += *counts;
+                }
+                let top = load.top(by, prefix.as_bytes(), 100);
+                let rows = BTreeMap::from_iter(top.rows.iter().map(|(name, row)| (&name[..], row.counts)));
+                assert_eq!(rows, expected, "seed {seed}, {by:?} of {prefix:?}");
+                assert_eq!(top.total, Row { counts: total, error: 0 }, "seed {seed}, {by:?} of {prefix:?}");
+            }
+        }
+    }
+
     #[test]
     fn a_hot_key_is_found_among_many_and_forgotten_after_two_slices() {
         let load = Load::new(1);
@@ -420,21 +549,26 @@ mod tests {
         for number in 0..10_000 {
             let key = if number % 100 == 0 { "hot".to_owned() } else { format!("cold-{number}") };
             load.slot(|slot| {
-                slot.add_operations(who, &[KeyOperation::on(OperationKind::Put, key.into())], 1)
+                slot.add_operations(
+                    who,
+                    &[KeyOperation::on(OperationKind::Put, key.into())],
+                    Counts::default(),
+                    1,
+                );
             });
         }
         load.tick(5, 0);
-        let (name, row) = load.top(By::Key, 1).rows.remove(0);
+        let (name, row) = load.top(By::Key, b"", 1).rows.remove(0);
         assert_eq!((&name[..], row.counts.writes, row.error), (&b"hot"[..], 100, 0));
         load.tick(10, 0);
-        assert!(load.top(By::Key, 1).rows.is_empty());
+        assert!(load.top(By::Key, b"", 1).rows.is_empty());
     }
 
     #[test]
     fn what_was_heavy_is_forgotten() {
         let load = Load::new(1);
         let who = Who { number: 0, address: None, agent: b"", user: "ann" };
-        let reads = || load.top(By::User, 10).rows.first().map_or(0, |(_, row)| row.counts.reads);
+        let reads = || load.top(By::User, b"", 10).rows.first().map_or(0, |(_, row)| row.counts.reads);
         load.slot(|slot| slot.add(who, None, Counts { reads: 1_000, ..Counts::default() }));
         load.tick(10, 0);
         assert_eq!(reads(), 1_000, "the slice before counts too");

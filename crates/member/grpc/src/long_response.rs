@@ -1,12 +1,14 @@
 //! Reads the records of a long response while it is sent, so that a list of 200 MB occupies no more than one of 2 MB.
 
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use admission::{CALL_BYTES, OpenList, Permit, Resource, SMALL};
 use bytes::Bytes;
-use futures_util::{Stream, stream};
+use futures_util::{Stream, StreamExt as _, stream};
 use mvcc::RecordList;
 use service::flow::{Flow, PART};
+use service::{Sending, TimedWait};
 use tonic::Status;
 use tonic::body::Body;
 
@@ -75,6 +77,8 @@ pub(crate) struct LongResponse {
     last_part: Duration,
     /// What is left of the last part.
     read: Bytes,
+    /// Runs from when a piece is handed over until the next one is asked for.
+    unread: Option<TimedWait>,
 }
 
 impl LongResponse {
@@ -136,6 +140,7 @@ impl LongResponse {
             took,
             last_part: Duration::MAX,
             read,
+            unread: None,
         })
     }
 
@@ -145,13 +150,26 @@ impl LongResponse {
         self.pads = pads && !self.flow.wants_previews;
         match self.short.take() {
             Some((bytes, permit)) => outgoing::whole(bytes, permit),
-            None => outgoing::body(self.into_pieces()),
+            None => {
+                let flow = self.flow.clone();
+                flow.record(|details| details.sending = Sending::Begun);
+                let end = stream::poll_fn(move |_| {
+                    flow.record(|details| details.sending = Sending::Complete);
+                    Poll::Ready(None)
+                });
+                outgoing::body(self.into_pieces().chain(end))
+            }
         }
     }
 
     /// The pieces of the message, for a body with several.
     pub(crate) fn into_pieces(self) -> impl Stream<Item = Result<Bytes, Status>> + Send + use<> {
-        stream::try_unfold(self, |mut this| async { Ok(this.next().await?.map(|piece| (piece, this))) })
+        stream::try_unfold(self, |mut this| async {
+            this.unread = None;
+            let piece = this.next().await?;
+            this.unread = piece.as_ref().and_then(|_| this.flow.wait_for_client());
+            Ok(piece.map(|piece| (piece, this)))
+        })
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {

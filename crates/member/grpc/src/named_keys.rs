@@ -2,8 +2,8 @@
 
 use api::Method;
 use api::cairnpb::{
-    BrowseRequest, ChangeTenantRequest, DiffRequest, HistoryRequest, LargestRequest, LocksRequest,
-    PermissionsRequest, RenderRequest, SearchRequest, UsageRequest,
+    BrowseRequest, ChangeTenantRequest, ClientsRequest, DiffRequest, HistoryRequest, LargestRequest,
+    LocksRequest, PermissionsRequest, RenderRequest, SearchRequest, UsageRequest,
 };
 use api::etcdserverpb::{AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest};
 use api::key_range::prefix_end;
@@ -42,6 +42,7 @@ pub(crate) fn finder(method: Method) -> Option<fn(Bytes) -> Option<KeyOperation>
         Method::Search => Range, |request: SearchRequest| prefix(request.prefix);
         Method::Browse => Range, |request: BrowseRequest| prefix(request.prefix);
         Method::Locks => Range, |request: LocksRequest| prefix(request.prefix);
+        Method::Clients => Named, |request: ClientsRequest| prefix(request.prefix);
         Method::Render => Range, |request: RenderRequest| one(request.key);
         Method::History => Range, |request: HistoryRequest| one(request.key);
         Method::Diff => Range, |request: DiffRequest| (request.key, request.range_end);

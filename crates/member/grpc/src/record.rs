@@ -1,7 +1,7 @@
 //! The record of a call: who calls, what it does to which keys, and how it ends.
 //!
-//! `service` reports to it as the call's observer. It feeds the counts of `cairn top` ([`crate::load`]), the authors of revisions, the
-//! trace and the access log. The log gets its line when the last reference is dropped, since the key of a canceled lock is deleted
+//! `service` reports to it as the call's observer. It feeds `cairn top` ([`crate::load`]), `cairn slow` ([`crate::activity`]), the
+//! authors of revisions, the trace and the access log. The log gets its line when the last reference is dropped, since the key of a canceled lock is deleted
 //! after its call has ended.
 
 use std::net::SocketAddr;
@@ -19,9 +19,10 @@ use parking_lot::{Mutex, MutexGuard};
 use ports::calls::{Observer, Stats, code_name};
 use server::{AccessEntry, AccessLevel, AccessLog, Member, Writer};
 use service::operations::{KeyOperation, OperationKind};
-use service::{CallDetails, CallObserver, RequestEvent};
+use service::{CallDetails, CallObserver, RequestEvent, Sending};
 use tonic::{Code, Status};
 
+use crate::activity::{EndedCall, History};
 use crate::caller::Caller;
 use crate::load::{Counts, Load, Who};
 use crate::stats;
@@ -30,6 +31,7 @@ use crate::trace::Trace;
 /// Where the records of all calls go.
 pub(crate) struct Observers {
     pub(crate) load: Load,
+    pub(crate) history: History,
     pub(crate) log: Option<AccessLog>,
 }
 
@@ -91,6 +93,7 @@ impl CallRecord {
 
     /// Logs a watcher at once, since its stream may stay open for months. `refusal` says why it was not created.
     pub(crate) fn watcher(&self, create: &WatchCreateRequest, refusal: Option<&str>) {
+        self.caller.identify(&self.details().user);
         let Some(log) = self.observers().log.as_ref().filter(|log| log.level == AccessLevel::All) else {
             return;
         };
@@ -107,10 +110,54 @@ impl CallRecord {
         });
     }
 
-    /// Counts what a stream did since the last time, in the folder of its keys.
+    /// Counts what a stream did since the last time, in the folder of its keys if they have only one.
     pub(crate) fn count(&self, folder: Option<&[u8]>, counts: Counts) {
-        let user = self.details.lock().user.clone();
-        self.observers().load.slot(|slot| slot.add(self.who(&user), folder, counts));
+        let details = self.details.lock();
+        self.observers().load.slot(|slot| slot.add(self.who(&details.user), folder, counts));
+    }
+
+    /// Counts a sample of a response's events under their keys. `has_folder` is whether [`CallRecord::count`] gets their folder.
+    pub(crate) fn count_keys(&self, frame: &watch::Frame, has_folder: bool) {
+        let (load, mut keys) = (&self.observers().load, None);
+        load.sample_events(frame.events(), |skipped, events| {
+            let Some(key) = keys.get_or_insert_with(|| frame.keys()).nth(skipped) else { return };
+            let bytes = frame.encoded_len() as u64 * events / frame.events() as u64;
+            let counts = Counts { events, bytes, ..Counts::default() };
+            let details = self.details.lock();
+            load.slot(|slot| slot.add_events(self.who(&details.user), &key, has_folder, counts));
+        });
+    }
+
+    /// Counts the call once it has ended, which for a long response is when its last piece is taken.
+    fn account(&self, details: &CallDetails, code: Code, headers: Option<&HeaderMap>, took: Duration) {
+        let (method, who) = (self.caller.method, self.who(&details.user));
+        let is_unary = method.kind() == MethodKind::Unary;
+        // A stream lasts for as long as its client likes, and is usually canceled. A list in parts is an ordinary request.
+        let is_timed = is_unary && !method.blocks() || method == Method::RangeStream;
+        let outcome =
+            Counts::of_outcome(!matches!(code, Code::Ok | Code::Cancelled), is_timed.then_some(took));
+        self.caller.identify(&details.user);
+        self.observers().load.slot(|slot| {
+            let frequent = if details.operations.is_empty() {
+                slot.add(
+                    who,
+                    None,
+                    outcome.without_keys(method.writes() && !details.only_read, details.bytes),
+                );
+                None
+            } else {
+                slot.add_operations(who, &details.operations, outcome, details.bytes)
+            };
+            if is_timed && is_unary {
+                slot.took(outcome.micros);
+            }
+            // The commands that look for slow requests wait for silent members, and would find themselves.
+            if is_timed && !self.caller.is_inspection {
+                let (member, remote, began) = (self.member(), self.caller.remote, self.began);
+                let call = EndedCall { member, method, who, remote, details, began, took, code, headers };
+                slot.journal.add(&call, frequent);
+            }
+        });
     }
 
     /// Who calls, as the counts have it.
@@ -176,6 +223,10 @@ impl CallObserver for CallRecord {
         self.details.lock()
     }
 
+    fn now(&self) -> Duration {
+        self.member().now()
+    }
+
     fn is_logged(&self) -> bool {
         self.observers().log.is_some()
     }
@@ -198,8 +249,11 @@ impl CallObserver for CallRecord {
         }
         match *event {
             _ if is_nested => {}
-            RequestEvent::Executed { op, entry, reply, .. } => {
+            RequestEvent::Executed { op, entry, began, applying, reply } => {
                 let mut details = self.details();
+                details.times.quorum =
+                    Some((began, applying.map_or_else(|| self.now(), |applying| applying.began)));
+                details.times.has_proposed = true;
                 details.bytes += entry.len();
                 details.revision = reply.map_or(0, |reply| reply.revision);
                 // Requests for keys have their operations instead. The entry of a compaction may only raise a floor.
@@ -215,7 +269,13 @@ impl CallObserver for CallRecord {
                 }
                 self.set_stats(|| stats::of_entry(entry, reply.ok().map(|reply| &reply.body)));
             }
-            RequestEvent::ReadTxn { request, outcome, .. } => {
+            RequestEvent::Range { request, steps, .. } => {
+                let mut details = self.details();
+                details.times.quorum = Some((steps.began, steps.agreed));
+                details.is_paged = request.limit > 0;
+            }
+            RequestEvent::ReadTxn { request, steps, outcome } => {
+                self.details().times.quorum = Some((steps.began, steps.agreed));
                 self.set_stats(|| Some(stats::of_txn(request, outcome.ok())));
             }
             RequestEvent::RenewalsReceived(count) => {
@@ -233,21 +293,9 @@ impl Observer for CallRecord {
         if let Some(trace) = self.trace.as_ref().filter(|_| is_unary) {
             trace.end(code as i64);
         }
-        self.observers().load.slot(|slot| {
-            let who = self.who(&details.user);
-            if details.operations.is_empty() {
-                slot.add(
-                    who,
-                    None,
-                    Counts::of(self.caller.method.writes() && !details.only_read, details.bytes),
-                );
-            } else {
-                slot.add_operations(who, &details.operations, details.bytes);
-            }
-            if is_unary && !self.caller.method.blocks() {
-                slot.took(took);
-            }
-        });
+        if details.sending == Sending::AtOnce {
+            self.account(&details, code, headers, took);
+        }
         if self.observers().log.is_some() {
             let status = headers.filter(|_| code != Code::Ok).and_then(Status::from_header_map);
             let error = status.map(|status| status.message().to_owned()).unwrap_or_default();
@@ -261,8 +309,13 @@ impl Observer for CallRecord {
 }
 
 impl Drop for CallRecord {
-    /// Writes the line of the access log.
+    /// Counts a call with a long response, and writes the line of the access log.
     fn drop(&mut self) {
+        if self.details.get_mut().sending != Sending::AtOnce {
+            let details = self.details.lock();
+            let code = if details.sending == Sending::Complete { Code::Ok } else { Code::Cancelled };
+            self.account(&details, code, None, self.now().saturating_sub(self.began));
+        }
         let (Some(log), Some(end)) = (&self.observers().log, self.end.get()) else { return };
         let details = self.details.lock();
         if self.is_wanted(log.level, &details, end) {

@@ -227,6 +227,8 @@ fn call_other<'a>(
         Method::Log => local!(shared, inspect::log),
         Method::Locks => local!(shared, inspect::locks),
         Method::Top => local!(handlers, inspect::top),
+        Method::Slow => local!(handlers, inspect::slow),
+        Method::Clients => local!(handlers, inspect::clients),
         Method::Curves => local!(handlers, inspect::curves),
         Method::Settings => local!(shared, inspect::settings),
         Method::Diff => output!(inspect::diff),

@@ -18,6 +18,7 @@ use service::flow::{Flow, RequestMemory};
 use tonic::body::Body;
 use tonic::{Code, Status};
 
+use crate::activity::History;
 use crate::caller::Caller;
 use crate::health::Health;
 use crate::incoming::{self, Admitted, Requests};
@@ -65,8 +66,11 @@ impl Services {
     /// The services of `member`.
     pub fn new(member: Arc<Member>) -> Self {
         let config = member.config();
-        let observers =
-            Arc::new(Observers { load: Load::new(config.shards), log: config.access_log.clone() });
+        let observers = Arc::new(Observers {
+            load: Load::new(config.shards),
+            history: History::default(),
+            log: config.access_log.clone(),
+        });
         crate::inspect::report_to_peers(&member, Arc::clone(&observers));
         Self(Arc::new(Handlers {
             metrics: RpcMetrics::new(member.metrics().registry(), config.extensive_metrics),
@@ -135,15 +139,17 @@ impl Services {
         }
     }
 
-    /// Starts a new period of the counts for `cairn top` at each interval. Runs until the member stops.
+    /// Starts a new slice of the counts for `cairn top` and `cairn slow` at each interval. Runs until the member stops.
     pub async fn monitor_load(self) {
+        let Observers { load, history, .. } = &*self.0.observers;
         loop {
             tokio::select! {
                 () = duties::sleep_until_aligned_tick(&*self.0.member, load::SLICE) => {}
                 () = self.0.member.stopping() => return,
             }
             let time = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() as i64);
-            self.0.observers.load.tick(time, self.0.member.backend().size());
+            load.tick(time, self.0.member.backend().size());
+            history.end_slice(&self.0.member, load);
         }
     }
 }
@@ -177,6 +183,7 @@ impl Handlers {
         let (caller, method) = (rpc.caller, rpc.caller.method);
         let is_grpc = matches!(rpc.input, Some(RpcInput::Grpc(_)));
         let mut counted = caller.counters.start(rpc.began, rpc.deadline);
+        caller.listed.iter().for_each(|listed| listed.count_request());
         let trace = self.tracer.as_ref().and_then(|tracer| tracer.begin(method.path(), rpc.headers));
         let record = Arc::new(CallRecord::new(Arc::clone(caller), self.member.time_of(rpc.began), trace));
         counted.observer = Some(Arc::clone(&record) as _);
@@ -361,7 +368,7 @@ mod tests {
             ("the future", future_size(serve_grpc), 3072),
             ("GrpcRequest", size_of::<GrpcRequest>(), 128),
             ("Call", size_of::<Call>(), 160),
-            ("CallRecord", size_of::<CallRecord>(), 288),
+            ("CallRecord", size_of::<CallRecord>(), 368),
             ("the output", size_of::<Result<RpcOutput, Status>>(), 64),
             ("Reply", size_of::<Reply>(), 32),
             ("Outcome", size_of::<Result<apply::Reply, apply::Rejection>>(), 160),

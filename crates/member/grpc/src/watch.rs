@@ -9,6 +9,7 @@ use ::watch::{DeferredStep, Frame, Hub, Measurement, StreamId};
 use api::error::Error as Etcd;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use api::key_range::prefix_end;
 use futures_util::stream::BoxStream;
 use server::{Member, WatchStream};
 use service::Call;
@@ -24,18 +25,21 @@ use ports::calls::Messages;
 /// The requests and responses of a stream that are handled before the other tasks of its thread run.
 const MESSAGES_PER_TURN: usize = 256;
 
+/// The most events that are sent before `cairn top` learns of them.
+const EVENTS_PER_COUNT: u64 = 256;
+
 /// Both directions of a stream. When the connection has room for an answer, the client's requests are read first, and then
 /// the next frame is sent. So no requests are read from a client that does not read its answers.
 pub(crate) struct WatchFrames {
     member: Arc<Member>,
     call: Call,
     record: Arc<CallRecord>,
-    /// The folder of all keys that are watched; empty if there are several. None before the first watcher.
-    folder: Option<Box<[u8]>>,
+    folder: WatchedFolder,
     /// Events that were sent and are not counted yet, and their bytes.
     uncounted: Counts,
     requests: Option<BoxStream<'static, Result<WatchRequest, Status>>>,
     watchers: WatchStream,
+    _listed: Option<server::WatchRegistration>,
     /// The memory of the watchers.
     memory: admission::Permit,
     /// Ends the stream on request of `cairn dev`.
@@ -45,6 +49,32 @@ pub(crate) struct WatchFrames {
     leaving: Option<(Instant, Kind)>,
     /// The requests and responses since the other tasks last ran.
     handled: usize,
+}
+
+/// The folder that `cairn top` counts the events of a stream in.
+#[derive(PartialEq, Eq)]
+enum WatchedFolder {
+    /// There was no watcher yet.
+    None,
+    One(Box<[u8]>),
+    /// The folder of an event must be found from its key.
+    Several,
+}
+
+impl WatchedFolder {
+    /// The folder of a watcher's keys.
+    fn of(create: &WatchCreateRequest) -> WatchedFolder {
+        let folder = load::folder(&create.key);
+        let ends_within = || create.range_end[..] != [0] && create.range_end <= prefix_end(folder);
+        match create.range_end.is_empty() || load::has_no_subfolders(folder) && ends_within() {
+            true => WatchedFolder::One(folder.into()),
+            false => WatchedFolder::Several,
+        }
+    }
+
+    fn only(&self) -> Option<&[u8]> {
+        if let WatchedFolder::One(folder) = self { Some(folder) } else { None }
+    }
 }
 
 /// The kind of a response, for metrics.
@@ -78,12 +108,13 @@ pub(crate) fn frames(
 ) -> WatchFrames {
     let watchers = WatchStream::open(Arc::clone(&member));
     WatchFrames {
+        _listed: record.caller.listed.as_ref().map(|connection| connection.add_stream(&watchers)),
         watchers,
         cut: member.config().switches.as_ref().map(|dev| dev.register_watch()),
         member,
         call,
         record,
-        folder: None,
+        folder: WatchedFolder::None,
         uncounted: Counts::default(),
         requests: Some(requests),
         memory: admission::Permit::default(),
@@ -169,17 +200,18 @@ impl WatchFrames {
     fn count(&mut self) {
         let counts = std::mem::take(&mut self.uncounted);
         if counts.events > 0 {
-            self.record.count(Some(self.folder.as_deref().unwrap_or_default()), counts);
+            self.record.count(self.folder.only(), counts);
         }
     }
 
     /// Notes a new watcher.
     fn created(&mut self, create: &WatchCreateRequest, refusal: Option<&str>) {
-        let folder = load::folder(&create.key);
-        match &mut self.folder {
-            Some(known) if **known != *folder => *known = Box::default(),
-            Some(_) => {}
-            none => *none = Some(folder.into()),
+        let folder = WatchedFolder::of(create);
+        if self.folder == WatchedFolder::None {
+            self.folder = folder;
+        } else if self.folder != folder {
+            self.count();
+            self.folder = WatchedFolder::Several;
         }
         self.record.watcher(create, refusal);
     }
@@ -252,6 +284,11 @@ impl WatchFrames {
                 if frame.events() > 0 {
                     self.uncounted.events += frame.events() as u64;
                     self.uncounted.bytes += frame.encoded_len() as u64;
+                    self.record.count_keys(&frame, self.folder.only().is_some());
+                }
+                // A stream that is always busy would otherwise never be counted.
+                if self.uncounted.events >= EVENTS_PER_COUNT {
+                    self.count();
                 }
                 self.handled += 1;
                 Poll::Ready(Ok(Next::Frame(frame)))

@@ -15,7 +15,9 @@ pub(crate) fn run(member: &Member, stop: &AtomicBool) {
     while !stop.load(Ordering::Acquire) {
         let remaining = ticker.remaining(member);
         if !remaining.is_zero() {
+            let due = member.now() + remaining;
             std::thread::park_timeout(remaining);
+            member.vitals.overslept(member.now().saturating_sub(due));
             continue;
         }
         if member.config().switches.as_ref().is_some_and(|dev| dev.is_paused.load(Ordering::Acquire)) {

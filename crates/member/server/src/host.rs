@@ -138,6 +138,7 @@ impl Host for Member {
         if before.leader != now.leader {
             if now.leader != 0 {
                 self.recent.elections.note(self.now(), ());
+                self.vitals.leader_changed();
             }
             tracing::info!(
                 "local-member-id" = format!("{:x}", self.id()),
@@ -198,6 +199,7 @@ impl Host for Member {
     fn log_synced(&self, synced: &Synced) {
         self.leadership.placement.synced(synced.syncing);
         self.recent.syncs.note(self.now(), synced.syncing);
+        self.vitals.synced(synced.writing + synced.syncing);
         let metrics = self.metrics();
         metrics.wal_bytes.add(synced.bytes as i64);
         metrics.wal_write.observe(synced.writing.as_secs_f64());

@@ -23,7 +23,8 @@
 //! | who did what to which keys | `access_log`, `authors` |
 //! | metrics | `metrics` |
 //! | when revisions were written, also before the start | `moments` |
-//! | slow requests | `slow` |
+//! | the log of slow requests, and the measurements that explain them | `slow`, `vitals` |
+//! | who is connected, and with which watches and certificates | `clients` |
 //! | what `cairn dev` does to a member | `controls` |
 //! | background jobs, and their threads | `jobs`, `background` |
 //!
@@ -49,6 +50,7 @@ mod backups;
 mod bootstrap;
 mod calls;
 mod certificates;
+mod clients;
 mod clock_thread;
 mod compaction;
 mod config;
@@ -79,6 +81,7 @@ mod survivors;
 mod test_settings;
 #[cfg(test)]
 mod tests;
+mod vitals;
 mod waits;
 mod watching;
 
@@ -100,6 +103,7 @@ pub use calls::log::{Log, LogRequest};
 pub use calls::reports::{Process, ReportError, Reports};
 pub use calls::serve_peers;
 pub use certificates::{certificates, unread_revocation_list, unsafe_keys};
+pub use clients::{Clients, OpenConnection, WatchRegistration};
 pub use compaction::defragment::{Defragmentations, defragment};
 pub use compaction::free_space::{disk_free, disks_free};
 pub use compaction::kept_history::kept_history;
@@ -137,6 +141,7 @@ pub use simulation::Simulation;
 pub use slow::{READ_STEPS, slow_range};
 pub use snapshots::save::{Piece, SaveError, SavedPieces, start_save, start_save_in_turn};
 pub use start::{Embedded, Launcher, Role, Waiting, listing, prepare, repair_after, responding};
+pub use vitals::{measure_vitals, peer_names};
 pub use waits::waits;
 pub use watching::WatchStream;
 

@@ -77,6 +77,9 @@ pub struct Member {
     pub(crate) panics: Panics,
     /// Its last WAL syncs and leader changes.
     pub recent: crate::Recent,
+    pub(crate) vitals: crate::vitals::Vitals,
+    /// The open connections of clients.
+    pub clients: crate::Clients,
     pub(crate) repairs: Repairs,
     /// This process as a source of replicas, and as a replica.
     pub replication: Replication,
@@ -118,6 +121,8 @@ impl Member {
             phases: Phases::default(),
             panics: Panics::default(),
             recent: crate::Recent::default(),
+            vitals: crate::vitals::Vitals::default(),
+            clients: crate::Clients::default(),
             repairs: Repairs::new(crate::run::random()),
             replication,
             config,

@@ -45,6 +45,19 @@ impl Recent {
         syncs.iter().rev().nth(syncs.len() / 100).copied().unwrap_or_default()
     }
 
+    /// How much of the time from `began` to `ended` a write has probably waited for this member's WAL. It waits for at most two
+    /// syncs: the one that was running, and its own.
+    pub fn wal_wait(&self, began: Duration, ended: Duration) -> Duration {
+        let syncs = self.syncs.0.lock();
+        let since = syncs.iter().rev().take_while(|(at, _)| *at > began);
+        let mut longest = [Duration::ZERO; 2];
+        for &(at, took) in since.filter(|(at, _)| *at <= ended) {
+            longest[0] = longest[0].max(took.min(at - began));
+            longest.sort_unstable();
+        }
+        longest.into_iter().sum()
+    }
+
     /// A few slow syncs are no problem, even if an idle member has made no others.
     pub fn slow_disk(&self, now: Duration) -> Option<Problem> {
         let syncs = self.syncs.within(SYNC_WINDOW, now);

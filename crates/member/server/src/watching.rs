@@ -28,6 +28,11 @@ impl WatchStream {
         Self { member, shard, id }
     }
 
+    /// The shard and the ID of this stream, by which another thread can look at its watchers.
+    pub(crate) fn location(&self) -> (SharedShard, StreamId) {
+        (Arc::clone(&self.shard), self.id)
+    }
+
     /// Keeps other threads from changing the hub between several calls, until the result is dropped.
     pub fn lock(&self) -> impl Sized {
         self.shard.lock()

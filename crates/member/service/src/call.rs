@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use crate::flow::RequestMemory;
 use crate::operations::KeyOperation;
-use crate::{CallerLink, RequestEvent};
+use crate::{CallTimes, CallerLink, RequestEvent};
 
 /// What a transport knows about an RPC besides its messages.
 #[derive(Clone)]
@@ -64,6 +64,9 @@ pub trait CallObserver: Send + Sync {
     /// The details that are known so far.
     fn details(&self) -> MutexGuard<'_, CallDetails>;
 
+    /// The time on the host's clock.
+    fn now(&self) -> Duration;
+
     /// Whether there is an access log, so that expensive details are needed.
     fn is_logged(&self) -> bool;
 
@@ -101,6 +104,24 @@ pub struct CallDetails {
     pub only_read: bool,
     /// The call has begun work that its cancellation would not end, so the transport must run it to its end.
     pub must_finish: bool,
+    /// Whether it is a range with a limit.
+    pub is_paged: bool,
+    /// Where its time has gone.
+    pub times: CallTimes,
+    /// The state of its response.
+    pub sending: Sending,
+}
+
+/// The state of a response that is read while it is sent. Its call lasts until the client has taken the last piece.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Sending {
+    /// The response is handed over in one piece.
+    #[default]
+    AtOnce,
+    /// Pieces are left. A call that ends in this state was canceled.
+    Begun,
+    /// No piece is left.
+    Complete,
 }
 
 impl Call {

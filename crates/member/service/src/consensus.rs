@@ -40,7 +40,8 @@ pub async fn propose(
     command: impl Command,
     mode: ProposalMode,
 ) -> Result<Outcome, engine::Error> {
-    propose_entry(host, caller, command, mode, None, &mut Arc::default()).await
+    let applied = propose_entry(host, caller, command, mode, None, &mut Arc::default()).await;
+    applied.map(|(outcome, _)| outcome)
 }
 
 /// Proposes a command that needs no user, such as an alarm or a lease checkpoint.
@@ -144,12 +145,19 @@ pub(crate) async fn execute<C: Command>(
     let outcome =
         propose_entry(host, &caller, command, ProposalMode::Normal, call.link.as_ref(), &mut entry).await;
     let read_short = |reply: Reply| Reads::of(host).without_waiting(|| reply.read_short());
-    let reply = outcome.map_err(Error::from).and_then(|outcome| Ok(read_short(outcome?)?));
-    call.observe(&RequestEvent::Executed { op: C::OP, entry: &entry, began, reply: reply.as_ref() });
+    let applying = outcome.as_ref().ok().and_then(|(_, applying)| *applying);
+    let reply = outcome.map_err(Error::from).and_then(|(outcome, _)| Ok(read_short(outcome?)?));
+    call.observe(&RequestEvent::Executed {
+        op: C::OP,
+        entry: &entry,
+        began,
+        applying,
+        reply: reply.as_ref(),
+    });
     reply.map(|reply| (header(host, reply.revision), reply.body))
 }
 
-/// As [`propose`]. Leaves the encoded command in `entry`, for logs and traces. The command enters no log once `link` is abandoned.
+/// As [`propose`], and also returns when the entry was applied. Leaves the encoded command in `entry`, for logs and traces. The command enters no log once `link` is abandoned.
 pub(crate) async fn propose_entry<C: Command>(
     host: &impl ServiceHost,
     caller: &Caller,
@@ -157,7 +165,7 @@ pub(crate) async fn propose_entry<C: Command>(
     mode: ProposalMode,
     link: Option<&CallerLink>,
     entry: &mut Arc<[u8]>,
-) -> Result<Outcome, engine::Error> {
+) -> Result<(Outcome, Option<Applying>), engine::Error> {
     let began = host.now();
     let submitted = submit(host, caller, &command, mode, link, entry);
     // A large value is not kept twice.
@@ -169,7 +177,7 @@ pub(crate) async fn propose_entry<C: Command>(
     if mode != ProposalMode::UntilKnown {
         host.observe(&RequestEvent::Proposed { op: C::OP, entry, began, outcome: &outcome });
     }
-    outcome.map(|(outcome, _)| outcome)
+    outcome
 }
 
 fn submit(

@@ -2,6 +2,7 @@
 
 mod disk_reads;
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -14,8 +15,9 @@ use mvcc::Cost;
 use parking_lot::Mutex;
 
 pub use self::disk_reads::Reads;
+use crate::call_times::timed_turn;
 use crate::host::run_blocking;
-use crate::{BlockingJob, Call, Error, ServiceHost};
+use crate::{BlockingJob, Call, CallDetails, CallObserver, Error, ServiceHost, TimedWait};
 
 /// Records of at most so many bytes are sent without a reservation: the call itself occupies as much.
 pub const SHORT_RESPONSE: usize = 4 << 10;
@@ -68,6 +70,8 @@ pub struct Flow {
     spawn_blocking: fn(BlockingJob),
     spawn_disk_read: fn(BlockingJob),
     client: Client,
+    /// Records the waits of the call.
+    observer: Option<Arc<dyn CallObserver>>,
     /// False once the call has had an effect or has sent something: then it waits as long as it takes.
     may_be_refused: bool,
     /// See [`Call::wants_previews`].
@@ -92,6 +96,7 @@ impl Flow {
                 spawn_blocking,
                 spawn_disk_read,
                 client,
+                observer: None,
                 may_be_refused: false,
                 wants_previews: false,
             };
@@ -106,6 +111,7 @@ impl Flow {
             spawn_blocking,
             spawn_disk_read,
             client,
+            observer: call.observer.clone(),
             may_be_refused: true,
             wants_previews: call.wants_previews,
         }
@@ -119,6 +125,18 @@ impl Flow {
     /// The connection of the call.
     pub fn connection(&self) -> &Connection {
         &self.client.connection
+    }
+
+    /// Records details of the call, if it is observed.
+    pub fn record(&self, change: impl FnOnce(&mut CallDetails)) {
+        if let Some(observer) = &self.observer {
+            change(&mut observer.details());
+        }
+    }
+
+    /// Records that the call waits for its client, until the result is dropped.
+    pub fn wait_for_client(&self) -> Option<TimedWait> {
+        TimedWait::begin(self.observer.as_ref(), |times| &mut times.client)
     }
 
     /// Records that the call was refused for lack of a resource, so that operators see its client.
@@ -154,7 +172,8 @@ impl Flow {
     /// Reserves bytes. `held` is what the call occupies while it waits.
     pub async fn reserve(&self, resource: Resource, bytes: usize, held: usize) -> Result<Permit, Etcd> {
         let _waiting = (!self.may_be_refused && held > 0).then(|| self.budget.count_call(&self.client, held));
-        self.budget.reserve(resource, &self.client, bytes, self.queued(held)).await.map_err(overloaded)
+        let reservation = pin!(self.budget.reserve(resource, &self.client, bytes, self.queued(held)));
+        timed_turn(self.observer.as_ref(), reservation).await.map_err(overloaded)
     }
 
     /// Adds `more` bytes to the permit of a request. `held` is what the request occupies if it has to wait.
@@ -195,13 +214,17 @@ impl Flow {
 
     /// Waits for a turn at work that visits so many keys.
     pub async fn turn(&self, resource: Resource, keys: usize) -> Result<Permit, Etcd> {
-        self.budget.reserve(resource, &self.client, keys, self.queued(0)).await.map_err(overloaded)
+        let turn = pin!(self.budget.reserve(resource, &self.client, keys, self.queued(0)));
+        // The wait for a thread that reads the disk is part of the wait for that disk.
+        let observer = self.observer.as_ref().filter(|_| resource != Resource::DiskReads);
+        timed_turn(observer, turn).await.map_err(overloaded)
     }
 
     /// Waits until this thread may visit so many keys, or do as much other work.
     pub async fn pace(&self, keys: usize) {
         if keys >= PACED_KEYS {
-            Box::pin(self.budget.pace(&self.client, keys)).await;
+            let mut turn = Box::pin(self.budget.pace(&self.client, keys));
+            timed_turn(self.observer.as_ref(), turn.as_mut()).await;
         }
     }
 
@@ -319,9 +342,10 @@ pub(crate) fn admit_waiter(host: &impl ServiceHost, call: &Call) -> Result<Strea
 
 /// Delays a large write while the flusher is behind. Otherwise large writes would fill the write buffer, and all entries would
 /// wait for a flush.
-pub(crate) async fn wait_for_flush(host: &impl ServiceHost) {
+pub(crate) async fn wait_for_flush(host: &impl ServiceHost, call: &Call) {
     let until = host.now() + MAX_FLUSH_WAIT;
     while host.is_write_buffer_filling() && host.now() < until {
+        let _wait = TimedWait::begin(call.observer.as_ref(), |times| &mut times.disk);
         host.sleep(FLUSH_POLL_INTERVAL).await;
     }
 }

@@ -84,7 +84,9 @@ fn needs_keys(method: Method) -> bool {
             false
         }
         RoleAdd | RoleGet | RoleList | RoleDelete | RoleGrantPermission | RoleRevokePermission => false,
-        Overview | BackUp | Permissions | Members | Moment | Top | Curves | Settings => false,
+        Overview | BackUp | Permissions | Members | Moment | Top | Slow | Clients | Curves | Settings => {
+            false
+        }
         PromoteReplica | ChangeTenant | HealthCheck | HealthList | HealthWatch => false,
     }
 }

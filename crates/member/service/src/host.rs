@@ -255,8 +255,14 @@ pub enum RequestEvent<'a> {
         began: Duration,
         outcome: &'a Result<(Outcome, Option<Applying>), engine::Error>,
     },
-    /// For the call: its command was applied here, or has failed.
-    Executed { op: Op, entry: &'a [u8], began: Duration, reply: Result<&'a Reply, &'a Error> },
+    /// For the call: its command was applied here, or has failed. `applying` is None unless it was applied.
+    Executed {
+        op: Op,
+        entry: &'a [u8],
+        began: Duration,
+        applying: Option<Applying>,
+        reply: Result<&'a Reply, &'a Error>,
+    },
     /// For the host: keys were selected in the index.
     Selected { is_ok: bool, took: Duration },
     /// For both: a range has ended.

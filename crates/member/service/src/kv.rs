@@ -71,7 +71,7 @@ pub async fn put(host: &impl ServiceHost, call: &Call, mut request: PutRequest) 
     let permits = flow::admit_write(host, call, &request.key, cost::copy(kept)).await?;
     // After the turn, so that few calls poll for the flush.
     if call.memory.is_some() || kept > 0 && permits.has_turn() {
-        Box::pin(flow::wait_for_flush(host)).await;
+        Box::pin(flow::wait_for_flush(host, call)).await;
     }
     permits.hold_until_applied(call);
     let (header, body) = execute(host, call, request).await?;
@@ -254,7 +254,7 @@ async fn write_txn(
     let _reserved = tenants::admit(host, call, Write::Txn(&request)).await?;
     let permits = flow::admit_write(host, call, cost::first_key(&request), cost).await?;
     if call.memory.as_ref().is_some_and(|memory| memory.0.lock().is_shared()) || kept > 0 {
-        Box::pin(flow::wait_for_flush(host)).await;
+        Box::pin(flow::wait_for_flush(host, call)).await;
     }
     permits.hold_until_applied(call);
     let (header, body) = quota::execute_txn(host, call, request).await?;

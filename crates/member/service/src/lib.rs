@@ -48,6 +48,7 @@
 pub mod access;
 mod beside_etcd;
 mod call;
+mod call_times;
 pub mod cluster;
 pub mod consensus;
 pub mod cost;
@@ -72,7 +73,8 @@ pub mod users;
 mod waiter;
 pub mod watches;
 
-pub use call::{Call, CallDetails, CallObserver, Credentials};
+pub use call::{Call, CallDetails, CallObserver, Credentials, Sending};
+pub use call_times::{CallTimes, TimedWait};
 pub use encoded_txn::EncodedTxn;
 pub use error::Error;
 pub use host::{

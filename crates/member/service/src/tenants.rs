@@ -185,6 +185,7 @@ async fn admit_later(host: &impl ServiceHost, call: &Call, write: Write<'_>) -> 
             Limit::Space | Limit::WriteRate if waited < LONGEST_WAIT => {
                 meter.delays.fetch_add(u64::from(!is_delayed), Relaxed);
                 is_delayed = true;
+                call.record(|details| details.times.is_throttled = true);
                 host.sleep(RETRY).await;
             }
             // Space wins over history.

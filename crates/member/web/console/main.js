@@ -1,6 +1,7 @@
 // Shows the screen that the address names, and keeps it up to date.
 
 import { call, loadSession, Refusal, session, userName } from './api.js';
+import { clients } from './clients.js';
 import { cluster } from './cluster.js';
 import { commandLine } from './command.js';
 import { h, patch } from './dom.js';
@@ -11,6 +12,7 @@ import { locks } from './locks.js';
 import { log } from './log.js';
 import { settings } from './settings.js';
 import { signIn } from './signin.js';
+import { slow } from './slow.js';
 import { tenants } from './tenants.js';
 import { address, id, place as placeOf } from './text.js';
 import { top } from './top.js';
@@ -19,7 +21,7 @@ import { users } from './users.js';
 /** @typedef {import('./messages').Place} Place */
 
 /** @type {Record<string, import('./messages').Screen>} */
-const SCREENS = { cluster, tenants, keys, key, log, top, leases, lease, locks, users, settings };
+const SCREENS = { cluster, tenants, keys, key, log, top, slow, clients, leases, lease, locks, users, settings };
 
 /** The screens with an entry of their own, and those that belong to it. */
 const ENTRIES = {
@@ -27,6 +29,8 @@ const ENTRIES = {
   keys: 'Keys',
   log: 'Log',
   top: 'Top',
+  slow: 'Slow',
+  clients: 'Clients',
   leases: 'Leases',
   locks: 'Locks',
   users: 'Users',

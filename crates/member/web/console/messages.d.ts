@@ -249,6 +249,65 @@ export interface TopRow {
   watches?: string;
   bytes?: string;
   error?: string;
+  failures?: string;
+  timed?: string;
+  microseconds?: string;
+  slowest_microseconds?: string;
+}
+
+export interface Requester {
+  address?: string;
+  user?: string;
+  user_agent?: string;
+}
+
+export interface Finding {
+  text: string;
+  next_step: string;
+  ended?: string;
+}
+
+export interface TimedRequest {
+  process: string;
+  time?: string;
+  seconds?: number;
+  stages?: Record<string, number>;
+  client?: Requester;
+  method: string;
+  key?: string;
+  range_end?: string;
+  operations?: string;
+  bytes?: string;
+  code: string;
+  error?: string;
+}
+
+export interface Slow {
+  summary: string;
+  findings?: Finding[];
+  requests?: TimedRequest[];
+  missing?: string[];
+  seconds?: number;
+  request_count?: string;
+  slow_count?: string;
+}
+
+export interface ClientConnection {
+  process: string;
+  client?: Requester;
+  age?: number;
+  requests?: string;
+  unread?: number;
+  watch_count?: string;
+  watches?: { key?: string; range_end?: string; behind?: string; behind_seconds?: number }[];
+  certificate_expiry?: string;
+}
+
+export interface Clients {
+  connections?: ClientConnection[];
+  connection_count?: string;
+  watch_count?: string;
+  missing?: string[];
 }
 
 export interface Top {

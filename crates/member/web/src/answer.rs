@@ -1,5 +1,6 @@
 //! Answers the requests of a member's client ports: gRPC, JSON, and pages.
 
+use std::any::Any;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use grpc::{ClientAddress, ClientCertificate, Services};
 use http::{Extensions, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use ports::{Client, GrpcRequest, OpenRequest, Reply, RequestBody, RequestHandler};
-use server::{GateCause, Member, REQUEST_OVERHEAD};
+use server::{GateCause, Member, OpenConnection, REQUEST_OVERHEAD};
 use tonic::body::Body;
 
 use crate::access::{self, Access};
@@ -238,6 +239,19 @@ impl RequestHandler for MemberAnswer {
         self.0.services.call_grpc(request, &|| describe(client))
     }
 
+    /// Lists the connection for `cairn clients`.
+    fn connected(
+        &self,
+        client: &Client,
+        certificate_expiry: Option<i64>,
+    ) -> Option<Arc<dyn Any + Send + Sync>> {
+        let member = &self.0.member;
+        let certificate = client.common_name.as_deref().zip(certificate_expiry);
+        (self.1 == Pages::All).then(|| {
+            member.clients.add(client.connection.id(), client.remote, certificate, member.now()) as _
+        })
+    }
+
     fn budget(&self) -> Option<Budget> {
         Some(self.0.member.memory().budget().clone())
     }
@@ -275,6 +289,9 @@ impl RequestHandler for MemberAnswer {
 fn describe(client: &Client) -> Extensions {
     let mut extensions = Extensions::new();
     extensions.insert(client.connection.clone());
+    if let Some(Ok(listed)) = client.context.clone().map(Arc::downcast::<OpenConnection>) {
+        extensions.insert(listed);
+    }
     if let Some(remote) = client.remote {
         extensions.insert(ClientAddress(remote));
     }

@@ -29,13 +29,14 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The files by their names, with their types.
 #[rustfmt::skip]
-const FILES: [(&str, &str, &str); 35] = [
+const FILES: [(&str, &str, &str); 37] = [
     ("", HTML, include_str!("../console/index.html")),
     ("icon.svg", "image/svg+xml", include_str!("../console/icon.svg")),
     ("style.css", "text/css; charset=utf-8", include_str!("../console/style.css")),
     ("api.js", SCRIPT, include_str!("../console/api.js")),
     ("budget.js", SCRIPT, include_str!("../console/budget.js")),
     ("chart.js", SCRIPT, include_str!("../console/chart.js")),
+    ("clients.js", SCRIPT, include_str!("../console/clients.js")),
     ("cluster.js", SCRIPT, include_str!("../console/cluster.js")),
     ("command.js", SCRIPT, include_str!("../console/command.js")),
     ("confirm.js", SCRIPT, include_str!("../console/confirm.js")),
@@ -58,6 +59,7 @@ const FILES: [(&str, &str, &str); 35] = [
     ("settings.js", SCRIPT, include_str!("../console/settings.js")),
     ("signin.js", SCRIPT, include_str!("../console/signin.js")),
     ("sizes.js", SCRIPT, include_str!("../console/sizes.js")),
+    ("slow.js", SCRIPT, include_str!("../console/slow.js")),
     ("syntax.js", SCRIPT, include_str!("../console/syntax.js")),
     ("tenants.js", SCRIPT, include_str!("../console/tenants.js")),
     ("text.js", SCRIPT, include_str!("../console/text.js")),

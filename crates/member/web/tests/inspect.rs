@@ -204,11 +204,12 @@ fn keys_are_found_by_size_name_and_load() {
         assert_eq!(names(inspect.largest(children).await.unwrap()), ["/a/", "/b/", "s:"]);
         let search = SearchRequest { text: "wEb".into(), ..Default::default() };
         assert_eq!(names(inspect.search(search).await.unwrap()), ["/a/Web", "/b/web"]);
-        let hottest = TopRequest { by: TopBy::Key.into(), limit: 1, whole_cluster: true };
+        let hottest =
+            TopRequest { by: TopBy::Key.into(), limit: 1, whole_cluster: true, ..Default::default() };
         // Only the last seconds count.
         let top = loop {
             kv.range(RangeRequest { key: "s:2".into(), ..Default::default() }).await.unwrap();
-            let top = inspect.top(hottest).await.unwrap().into_inner();
+            let top = inspect.top(hottest.clone()).await.unwrap().into_inner();
             if !top.rows.is_empty() {
                 break top;
             }

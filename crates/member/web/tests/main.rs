@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod access;
+mod activity;
 mod browse;
 mod common;
 mod console;

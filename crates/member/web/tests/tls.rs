@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use api::authpb::{Permission, UserAddOptions};
+use api::cairnpb::inspect_client::InspectClient;
+use api::cairnpb::{ClientsRequest, OverviewRequest};
 use api::etcdserverpb::auth_client::AuthClient;
 use api::etcdserverpb::kv_client::KvClient;
 use api::etcdserverpb::{
@@ -189,6 +191,30 @@ async fn enable_auth(root: Channel) {
         auth.user_grant_role(request).await.unwrap();
     }
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+}
+
+#[test]
+fn a_client_certificate_that_expires_soon_is_reported_by_its_name() {
+    let certificates = Certificates::new();
+    let ports = Ports { client_cert_auth: true, ..Ports::with(Acceptor::tls(certificates.server(true))) };
+    // The certificates of tests last a day.
+    ports.open(async |client| {
+        let [root, ann] = ["root", "ann"].map(|name| certificates.client(Some(name)));
+        let (root, ann) = (channel(&root, client).await, channel(&ann, client).await);
+        enable_auth(root.clone()).await;
+        KvClient::new(ann.clone()).put(put("a")).await.unwrap();
+        let refused = InspectClient::new(ann.clone()).clients(ClientsRequest::default()).await.unwrap_err();
+        assert_eq!(refused.code(), Code::PermissionDenied);
+
+        let mut inspect = InspectClient::new(root);
+        let problems = inspect.overview(OverviewRequest {}).await.unwrap().into_inner().problems;
+        let of_ann = problems.iter().find(|problem| problem.text.contains("\"ann\"")).unwrap();
+        assert_eq!((of_ann.name.as_str(), of_ann.severity.as_str()), ("CertificateExpires", "warning"));
+        assert!(of_ann.text.contains("presented from 127.0.0.1, expires within"), "{of_ann:?}");
+        let listed = inspect.clients(ClientsRequest::default()).await.unwrap().into_inner().connections;
+        assert!(listed.iter().all(|connection| connection.certificate_expiry > 0));
+        assert_eq!(Vec::from_iter(listed.into_iter().map(|one| one.client.unwrap().user)), ["root", "ann"]);
+    });
 }
 
 #[test]

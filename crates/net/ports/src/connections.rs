@@ -155,14 +155,17 @@ async fn connect<A: RequestHandler>(
         }
     });
     let Some(stream) = handshake.await else { return };
-    let client = Arc::new(Client {
+    let mut client = Client {
         remote: stream.remote(),
         is_secure: stream.is_secure(),
         common_name: stream.common_name(),
         connection: admission::Connection::new(
             stream.remote().map(|remote| remote.to_string()).unwrap_or_default(),
         ),
-    });
+        context: None,
+    };
+    client.context = answer.connected(&client, stream.certificate_end());
+    let client = Arc::new(client);
     // As in etcd, where another server of Go has the connections with TLS and does not limit pings.
     if client.is_secure && protocols != Protocols::Grpc {
         settings.keepalive_min_time = Duration::ZERO;

@@ -1,5 +1,6 @@
 //! What a port needs from the server that responds to its requests.
 
+use std::any::Any;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -28,6 +29,16 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
         request: &mut Request<()>,
         body: &mut Option<RequestBody>,
     ) -> impl Future<Output = Response<Body>> + Send;
+
+    /// Is called after the handshake of a connection. The result becomes [`Client::context`]. `certificate_expiry` is the last second
+    /// of the validity of the client's certificate, since 1970.
+    fn connected(
+        &self,
+        _client: &Client,
+        _certificate_expiry: Option<i64>,
+    ) -> Option<Arc<dyn Any + Send + Sync>> {
+        None
+    }
 
     /// The budget that counts short responses while their client does not read them, and decides when it has stalled.
     fn budget(&self) -> Option<Budget> {
@@ -84,6 +95,8 @@ pub struct Client {
     pub common_name: Option<String>,
     /// Its account in a memory budget.
     pub connection: admission::Connection,
+    /// What the handler keeps for as long as the connection is open.
+    pub context: Option<Arc<dyn Any + Send + Sync>>,
 }
 
 /// The requests that a port serves.

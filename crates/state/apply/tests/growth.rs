@@ -64,7 +64,7 @@ const EXCEPTIONS: &[(&[Method], &str)] = &[
 /// These read no keys, leases, users or roles, or just return what they find by a name or list.
 const PLAIN: &str = "MemberAdd MemberRemove MemberUpdate MemberList MemberPromote Alarm Status MoveLeader Downgrade AuthEnable AuthStatus \
     Authenticate UserGet UserList RoleGet RoleList LeaseLeases Overview Permissions Members Moment Top Curves PromoteReplica HealthCheck \
-    HealthList HealthWatch Settings";
+    HealthList HealthWatch Settings Slow Clients";
 
 /// Has `keys` keys, of which some were updated after `listed`, and leases and users in proportion.
 struct State {

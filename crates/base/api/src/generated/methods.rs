@@ -56,6 +56,8 @@ Diff "cairnpb.Inspect" "Diff" ServerStream;
 Log "cairnpb.Inspect" "Log" Unary crate::cairnpb::LogRequest => crate::cairnpb::LogResponse;
 Locks "cairnpb.Inspect" "Locks" Unary crate::cairnpb::LocksRequest => crate::cairnpb::LocksResponse;
 Top "cairnpb.Inspect" "Top" Unary crate::cairnpb::TopRequest => crate::cairnpb::TopResponse;
+Slow "cairnpb.Inspect" "Slow" Unary crate::cairnpb::SlowRequest => crate::cairnpb::SlowResponse;
+Clients "cairnpb.Inspect" "Clients" Unary crate::cairnpb::ClientsRequest => crate::cairnpb::ClientsResponse;
 Curves "cairnpb.Inspect" "Curves" Unary crate::cairnpb::CurvesRequest => crate::cairnpb::CurvesResponse;
 Settings "cairnpb.Inspect" "Settings" Unary crate::cairnpb::SettingsRequest => crate::cairnpb::SettingsResponse;
 PromoteReplica "cairnpb.Inspect" "PromoteReplica" Unary crate::cairnpb::PromoteReplicaRequest => crate::cairnpb::PromoteReplicaResponse;

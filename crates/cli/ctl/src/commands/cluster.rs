@@ -3,12 +3,14 @@
 mod agreement;
 mod budget;
 mod check;
+mod clients;
 pub(crate) mod linearizability;
 mod locks;
 mod problems;
 mod promote;
 mod replicas;
 mod settings;
+mod slow;
 mod standbys;
 mod status;
 mod tenant;
@@ -32,12 +34,14 @@ Exit codes:
      clusters, or a request failed
   2  no endpoint accepts a connection or the login, as when no member runs"#;
 
-const TOP: &str = r#"Shows who reads, writes, lists and watches most, summed over all members. The
-page is refreshed every second until you press q.
+const TOP: &str = r#"Shows who reads, writes, lists and watches most, summed over all members and
+replicas. With a prefix, only its keys count, and a range counts by its first
+key. The page is refreshed every second until you press q.
 
 Rates cover the last 5 to 10 seconds. EVENTS counts the events sent to watchers,
-and BYTES the bytes of keys and values. With more than 2,000 different names, a
-row can be too low, by at most the number under MISSING.
+and BYTES the bytes of keys and values. ERRORS, and the mean and the longest
+time of a request, count once for each of its operations. With more than 2,000
+different names, a row can be too low, by at most the number under MISSING.
 
 Above the rows is the memory budget, with the clients that wait for it or were
 refused in the last ten minutes."#;
@@ -92,8 +96,10 @@ pub(crate) static COMMANDS: &[Command] = &[
         ..Command::NONE
     },
     Command { group: group::CLUSTER, ..tenant::COMMAND },
+    slow::COMMAND,
+    clients::COMMAND,
     Command {
-        usage: "top",
+        usage: "top [prefix]",
         group: group::CLUSTER,
         short: "Shows the load on the cluster by prefix, key, client, user or method",
         long: TOP,

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::cairnpb::{
-    MemberReport, MembersRequest, MembersResponse, OverviewRequest, OverviewResponse, TopRequest,
-    TopResponse, TopRow,
+    ClientsRequest, MemberReport, MembersRequest, MembersResponse, OverviewRequest, OverviewResponse,
+    SlowRequest, TopRequest, TopResponse, TopRow,
 };
 use api::diagnosis::{self, Report};
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use server::{Member, Process, ReportError, Reports};
 use service::Call;
 use tonic::Status;
 
-use super::{overview, settings, top};
+use super::{clients, overview, settings, top};
 use crate::load::Load;
 use crate::record::Observers;
 
@@ -26,6 +26,8 @@ use crate::record::Observers;
 const OVERVIEW: u8 = 1;
 const TOP: u8 = 2;
 pub(super) const SETTINGS: u8 = 3;
+pub(super) const SLOW: u8 = 4;
+pub(super) const CLIENTS: u8 = 5;
 
 /// Each member contributes at least so many rows to the sum.
 const ROWS_PER_MEMBER: u32 = 1_000;
@@ -42,9 +44,17 @@ pub(crate) fn report_to_peers(member: &Member, observers: Arc<Observers>) {
         (&OVERVIEW, _) => Some(overview::of(member).encode_to_vec()),
         (&TOP, request) => {
             let request = TopRequest::decode(request).ok()?;
-            Some(top::top(member, &observers.load, request).ok()?.encode_to_vec())
+            Some(top::top(member, &observers.load, &request).ok()?.encode_to_vec())
         }
         (&SETTINGS, _) => Some(settings::of(member).encode_to_vec()),
+        (&SLOW, request) => {
+            let request = SlowRequest::decode(request).ok()?;
+            Some(observers.history.report(member, &observers.load, &request).encode_to_vec())
+        }
+        (&CLIENTS, request) => {
+            let request = ClientsRequest::decode(request).ok()?;
+            Some(clients::of(member, &observers, &request).encode_to_vec())
+        }
         _ => None,
     });
 }
@@ -205,13 +215,20 @@ pub(super) async fn top_of_all(
     call: &Call,
     request: TopRequest,
 ) -> Result<TopResponse, Status> {
-    let each = TopRequest { by: request.by, limit: request.limit.max(ROWS_PER_MEMBER), whole_cluster: false };
-    let own = top::top(member, load, each)?;
-    let Gathered { reports, missing } = ask_all(member, call, TOP, &each, own).await;
-    let reports = Vec::from_iter(reports.into_iter().map(|(_, report)| report));
+    let each =
+        TopRequest { limit: request.limit.max(ROWS_PER_MEMBER), whole_cluster: false, ..request.clone() };
+    let own = top::top(member, load, &each)?;
+    let Gathered { reports: named, mut missing } = ask_all(member, call, TOP, &each, own).await;
+    let mut reports = Vec::new();
+    for (name, report) in named {
+        match report.prefix == request.prefix {
+            true => reports.push(report),
+            false => missing.push(format!("{name}: runs an older release, which cannot count by prefix")),
+        }
+    }
     let mut sum = add_up(&reports, each.limit as usize);
     sum.rows.truncate(top::limit(&request));
-    Ok(TopResponse { header: Some(member.header(0)), missing, ..sum })
+    Ok(TopResponse { header: Some(member.header(0)), missing, prefix: request.prefix, ..sum })
 }
 
 /// Adds up reports of at most `limit` rows each. They cover different periods, so each is scaled to the longest.
@@ -239,6 +256,7 @@ fn add_up(reports: &[TopResponse], limit: usize) -> TopResponse {
 }
 
 fn add(sum: &mut TopRow, row: &TopRow, scale: f64) {
+    sum.slowest_microseconds = sum.slowest_microseconds.max(row.slowest_microseconds);
     for (sum, count) in [
         (&mut sum.reads, row.reads),
         (&mut sum.writes, row.writes),
@@ -246,6 +264,9 @@ fn add(sum: &mut TopRow, row: &TopRow, scale: f64) {
         (&mut sum.watches, row.watches),
         (&mut sum.bytes, row.bytes),
         (&mut sum.error, row.error),
+        (&mut sum.failures, row.failures),
+        (&mut sum.timed, row.timed),
+        (&mut sum.microseconds, row.microseconds),
     ] {
         *sum = sum.saturating_add((count as f64 * scale).round() as i64);
     }

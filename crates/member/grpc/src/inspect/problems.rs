@@ -187,6 +187,7 @@ fn process(member: &Member, overview: &OverviewResponse, found: &mut Found) {
     found.0.extend(
         overview.certificates.iter().flat_map(|all| problems::of_certificates(all, overview.clock / 1_000)),
     );
+    found.0.extend(member.clients.expiring_certificates());
     found
         .0
         .extend(server::unsafe_keys(member.config()).into_iter().map(|why| Kind::KeyUnsafe.with(why + ".")));

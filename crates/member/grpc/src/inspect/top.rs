@@ -10,7 +10,7 @@ use crate::load::{self, By, Load, Row};
 /// Rows of an answer if the client does not say.
 const ROWS: usize = 20;
 
-pub(super) fn top(member: &Member, load: &Load, request: TopRequest) -> Result<TopResponse, Status> {
+pub(super) fn top(member: &Member, load: &Load, request: &TopRequest) -> Result<TopResponse, Status> {
     let by = match TopBy::try_from(request.by) {
         Ok(TopBy::Prefix) => By::Folder,
         Ok(TopBy::Client) => By::Client,
@@ -19,7 +19,7 @@ pub(super) fn top(member: &Member, load: &Load, request: TopRequest) -> Result<T
         Ok(TopBy::Key) => By::Key,
         Err(_) => return Err(Status::invalid_argument("`by` must be PREFIX, CLIENT, USER, METHOD or KEY")),
     };
-    let load::Top { seconds, rows, total } = load.top(by, limit(&request));
+    let load::Top { seconds, rows, total } = load.top(by, &request.prefix, limit(request));
     let named = |(name, counted): (Vec<u8>, Row)| {
         let row = row(load::shown(by, &name), counted);
         if by == By::Key { TopRow { key: name.into(), ..row } } else { row }
@@ -30,6 +30,7 @@ pub(super) fn top(member: &Member, load: &Load, request: TopRequest) -> Result<T
         rows: rows.into_iter().map(named).collect(),
         total: Some(row(String::new(), total)),
         budget: Some(super::budget::of(member)),
+        prefix: request.prefix.clone(),
         ..TopResponse::default()
     })
 }
@@ -48,6 +49,10 @@ fn row(name: String, Row { counts, error }: Row) -> TopRow {
         bytes: counts.bytes as i64,
         error: error as i64,
         key: Bytes::new(),
+        failures: counts.failures.into(),
+        timed: counts.timed.into(),
+        microseconds: counts.micros as i64,
+        slowest_microseconds: counts.slowest as i64,
     }
 }
 

@@ -75,8 +75,8 @@ impl Times {
     /// Up to an hour.
     const BUCKETS: usize = 256;
 
-    pub(super) fn add(&mut self, took: Duration) {
-        let count = &mut self.0[Self::bucket(took.as_micros() as u64).min(Self::BUCKETS - 1)];
+    pub(super) fn add(&mut self, micros: u64) {
+        let count = &mut self.0[Self::bucket(micros).min(Self::BUCKETS - 1)];
         *count = count.saturating_add(1);
     }
 
@@ -123,7 +123,7 @@ mod tests {
         }
         let mut times = Times::default();
         assert_eq!(times.percentile(99), 0.0);
-        (1..=1_000).for_each(|millis| times.add(Duration::from_millis(millis)));
+        (1..=1_000).for_each(|millis| times.add(1_000 * millis));
         let p99 = times.percentile(99);
         assert!((0.99..1.12).contains(&p99), "{p99}");
     }

@@ -28,16 +28,23 @@ pub(super) struct Heaviest {
 }
 
 impl Heaviest {
-    pub(super) fn add(&mut self, name: &[u8], counts: Counts) {
+    /// Returns the counts that the name has afterwards.
+    pub(super) fn add(&mut self, name: &[u8], counts: Counts) -> Counts {
         if let Some((row, credit)) = self.rows.get_mut(name) {
             row.counts += counts;
             *credit += counts.calls();
-            return;
+            return row.counts;
         }
         self.rows.insert(name.into(), (Row { counts, error: self.missed }, counts.calls()));
         if self.rows.len() >= 2 * ROWS {
             self.drop_light_rows();
         }
+        counts
+    }
+
+    /// The names that have a row, with their counts.
+    pub(super) fn rows(&self) -> impl Iterator<Item = (&[u8], Counts)> {
+        self.rows.iter().map(|(name, (row, _))| (&**name, row.counts))
     }
 
     fn drop_light_rows(&mut self) {
@@ -63,9 +70,13 @@ pub(super) fn merged(all: &[&Heaviest]) -> (Vec<(Vec<u8>, Row)>, u64) {
             merged.error -= one.missed - row.error;
         }
     }
-    let mut rows: Vec<(Vec<u8>, Row)> = rows.into_iter().map(|(name, row)| (name.to_vec(), row)).collect();
+    (sorted(rows.into_iter().map(|(name, row)| (name.to_vec(), row)).collect()), missed)
+}
+
+/// Puts the heaviest rows first.
+pub(super) fn sorted(mut rows: Vec<(Vec<u8>, Row)>) -> Vec<(Vec<u8>, Row)> {
     rows.sort_by(|(one, a), (other, b)| b.counts.calls().cmp(&a.counts.calls()).then_with(|| one.cmp(other)));
-    (rows, missed)
+    rows
 }
 
 #[cfg(test)]

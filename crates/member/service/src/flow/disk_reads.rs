@@ -10,7 +10,7 @@ use futures_util::future::{Either, Ready, ok};
 use mvcc::{Caches, Miss};
 
 use super::Flow;
-use crate::{Error, ServiceHost};
+use crate::{Error, ServiceHost, TimedWait};
 
 /// Finding a row on the disk takes about as long as transferring so many bytes.
 const SEEK_BYTES: usize = 64 << 10;
@@ -79,6 +79,7 @@ impl Flow {
         // Other calls take a place in the queue, and are refused if there is none.
         let _waiting = (!self.may_be_refused).then(|| self.budget.count_call(&self.client, CALL_BYTES));
         let counted = self.budget.count_disk_read();
+        let _wait = TimedWait::begin(self.observer.as_ref(), |times| &mut times.disk);
         let read = move || {
             let _counted = counted;
             (read(&mut state), state)

@@ -135,7 +135,7 @@ impl<H: LockHost> Session<H> {
         link: Option<&CallerLink>,
     ) -> Result<TxnResponse, Error> {
         let reply =
-            propose_entry(&*self.host, caller, request.clone(), mode, link, &mut Arc::default()).await??;
+            propose_entry(&*self.host, caller, request.clone(), mode, link, &mut Arc::default()).await?.0?;
         let header = header(&*self.host, reply.revision);
         self.finish_txn(request, KvReply { header, body: reply.body, permit: None }).await
     }

@@ -86,6 +86,9 @@ impl WebSocket {
         if let Some(connection) = request.extensions().get::<Connection>().cloned() {
             call.extensions_mut().insert(connection);
         }
+        if let Some(listed) = request.extensions().get::<std::sync::Arc<server::OpenConnection>>().cloned() {
+            call.extensions_mut().insert(listed);
+        }
         if let Some(marker) = request.extensions().get::<super::CertificateIsUser>().copied()
             && let Some(certificate) = request.extensions().get::<grpc::ClientCertificate>().cloned()
         {

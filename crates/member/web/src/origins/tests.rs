@@ -82,6 +82,7 @@ fn only_programs_own_pages_and_admitted_pages_use_the_api() {
             is_secure: matches!(connection, "tls" | "cert" | "proxy"),
             common_name: matches!(connection, "cert" | "proxy").then(String::new),
             connection: admission::Connection::new(String::new()),
+            context: None,
         };
         let via = if connection == "proxy" { "1.1 proxy" } else { "-" };
         let signs: &[_] = match sender {
@@ -137,6 +138,7 @@ fn any_named_origin_is_admitted_but_null_not_with_a_certificate() {
                 is_secure: true,
                 common_name: has_certificate.then(String::new),
                 connection: admission::Connection::new(String::new()),
+                context: None,
             };
             let expected = named == origin && !(origin == "null" && has_certificate);
             assert_eq!(origins.admit(&request, &client, false).is_ok(), expected, "{origin} with {named}");

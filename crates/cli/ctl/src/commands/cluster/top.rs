@@ -5,7 +5,9 @@ use std::io::{self, IsTerminal as _, Read as _};
 use std::pin::pin;
 use std::time::Duration;
 
+use api::activity::shown_duration;
 use api::cairnpb::{TopBy, TopRequest, TopResponse, TopRow};
+use bytes::Bytes;
 use go::json_string;
 use rustix::termios::{LocalModes, tcgetpgrp};
 use tokio::sync::oneshot;
@@ -28,6 +30,9 @@ const EVERY: Duration = Duration::from_secs(1);
 /// How often members without a connection are tried again.
 const RECONNECT: Duration = Duration::from_secs(5);
 
+/// The members count most prefixes only from the first request for them on. `--once` then waits so long.
+const SHORTEST_COUNT: Duration = Duration::from_secs(2);
+
 /// Rows that each member is asked for: all that it may have.
 const ROWS: u32 = 10_000;
 
@@ -40,6 +45,12 @@ struct Rates {
     events: f64,
     bytes: f64,
     error: f64,
+    failures: f64,
+    /// The operations that are timed, and the sum of their times in seconds.
+    timed: f64,
+    time: f64,
+    /// Not a rate: the longest time, in seconds.
+    slowest: f64,
 }
 
 impl Rates {
@@ -55,6 +66,15 @@ impl Rates {
         self.events += rate(row.watches);
         self.bytes += rate(row.bytes);
         self.error += rate(row.error);
+        self.failures += rate(row.failures);
+        self.timed += rate(row.timed);
+        self.time += rate(row.microseconds) / 1e6;
+        self.slowest = self.slowest.max(row.slowest_microseconds as f64 / 1e6);
+    }
+
+    /// The mean and the longest time, in seconds. None if nothing was timed.
+    fn latency(&self) -> Option<[f64; 2]> {
+        (self.timed > 0.0).then(|| [self.time / self.timed, self.slowest])
     }
 }
 
@@ -62,6 +82,7 @@ impl Rates {
 #[derive(Default)]
 struct Merged {
     members: usize,
+    replicas: usize,
     /// The members whose calls are not counted, each with the reason.
     missing: Vec<String>,
     seconds: f64,
@@ -72,7 +93,7 @@ struct Merged {
 
 impl Merged {
     fn of(answers: &[TopResponse], limit: usize) -> Merged {
-        let mut merged = Merged { members: answers.len(), ..Merged::default() };
+        let mut merged = Merged::default();
         let mut rows: BTreeMap<&str, Rates> = BTreeMap::new();
         for answer in answers {
             merged.seconds = merged.seconds.max(answer.seconds);
@@ -94,7 +115,10 @@ impl Merged {
     }
 
     fn head(&self) -> String {
-        let members = sheet::count(self.members, "member", "members");
+        let mut members = sheet::count(self.members, "member", "members");
+        if self.replicas > 0 {
+            members += &format!(" and {}", sheet::count(self.replicas, "replica", "replicas"));
+        }
         format!(
             "{}  {members}, last {:.0} s: {} requests and events/s\n{}{}\n",
             when::Time::local(moment::now()),
@@ -106,15 +130,29 @@ impl Merged {
     }
 
     fn sheet(&self, by: &'static str) -> Sheet {
-        let mut sheet =
-            Sheet::new(&["reads/s", "writes/s", "lists/s", "events/s", "bytes/s", "missing/s", by]);
+        let mut sheet = Sheet::new(&[
+            "reads/s",
+            "writes/s",
+            "lists/s",
+            "events/s",
+            "bytes/s",
+            "errors/s",
+            "mean",
+            "max",
+            "missing/s",
+            by,
+        ]);
         let row = |(name, rates): &(String, Rates)| {
+            let [mean, slowest] = rates.latency().map(|times| times.map(shown_duration)).unwrap_or_default();
             vec![
                 rate(rates.reads),
                 rate(rates.writes),
                 rate(rates.lists),
                 rate(rates.events),
                 sheet::size(rates.bytes as i64),
+                rate(rates.failures),
+                mean,
+                slowest,
                 // How much a row may lack, if many others are as heavy.
                 if rates.error > 0.0 { format!("< {}", rate(rates.error.max(0.1))) } else { String::new() },
                 if name.is_empty() { "(none)".to_owned() } else { sheet::name(name) },
@@ -127,17 +165,20 @@ impl Merged {
     fn json(&self) -> String {
         let rates = |name: Option<&str>, rates: &Rates| {
             let name = name.map(|name| format!("\"name\":{},", json_string(name))).unwrap_or_default();
-            let Rates { reads, writes, lists, events, bytes, error } = rates;
+            let Rates { reads, writes, lists, events, bytes, error, failures, .. } = rates;
+            let [mean, slowest] = rates.latency().unwrap_or_default();
             format!(
                 "{{{name}\"reads\":{reads:.1},\"writes\":{writes:.1},\"lists\":{lists:.1},\"events\":{events:.1},\
-                 \"bytes\":{bytes:.0},\"missing\":{error:.1}}}"
+                 \"bytes\":{bytes:.0},\"missing\":{error:.1},\"errors\":{failures:.1},\
+                 \"mean_seconds\":{mean:.6},\"max_seconds\":{slowest:.6}}}"
             )
         };
         let rows: Vec<String> = self.rows.iter().map(|(name, row)| rates(Some(name), row)).collect();
         format!(
-            "{{\"time\":{},\"members\":{},\"missing_members\":{},\"seconds\":{:.1},\"total_per_second\":{},\"per_second\":[{}],\"budgets\":{}}}",
+            "{{\"time\":{},\"members\":{},\"replicas\":{},\"missing_members\":{},\"seconds\":{:.1},\"total_per_second\":{},\"per_second\":[{}],\"budgets\":{}}}",
             moment::now(),
             self.members,
+            self.replicas,
             self.missing.len(),
             self.seconds,
             rates(None, &self.total),
@@ -157,9 +198,11 @@ fn rate(rate: f64) -> String {
 }
 
 pub(super) async fn top(mut call: Call) -> Result<(), Failure> {
-    if let Some(word) = call.args.first() {
-        return Err(Failure::args(format!("top accepts only flags, not {word:?}")));
-    }
+    let prefix = match &call.args[..] {
+        [] => Bytes::new(),
+        [prefix] => go::text::bytes(prefix),
+        _ => return Err(Failure::args("top accepts one prefix, or none for all keys")),
+    };
     let (by, head) = match call.flags.text("by") {
         "prefix" => (TopBy::Prefix, " prefix"),
         "key" => (TopBy::Key, " key"),
@@ -177,11 +220,15 @@ pub(super) async fn top(mut call: Call) -> Result<(), Failure> {
     if matches!(cluster.output.format, Format::Fields | Format::Protobuf) {
         return Err(sheet::unsupported());
     }
-    let request = TopRequest { by: by.into(), limit: ROWS, ..TopRequest::default() };
+    let request = TopRequest { by: by.into(), limit: ROWS, prefix, whole_cluster: false };
     let page = Page { cluster: &cluster, request, head, limit };
     let mut members = cluster.reach_everyone().await?;
     if call.flags.is_set("once") {
-        let merged = page.read(&mut members).await?;
+        let mut merged = page.read(&mut members).await?;
+        if !page.request.prefix.is_empty() && merged.seconds < SHORTEST_COUNT.as_secs_f64() {
+            tokio::time::sleep(SHORTEST_COUNT).await;
+            merged = page.read(&mut members).await?;
+        }
         page.print(&merged, text)?;
         let Some(missing) = merged.shortfall() else { return Ok(()) };
         if members.iter().any(|one| !one.is_replica && one.link.is_err()) {
@@ -226,23 +273,38 @@ impl Page<'_> {
     /// Asks all members that are connected. One that fails loses its connection, so that it does not delay the next page.
     async fn read(&self, members: &mut [Reached]) -> Result<Merged, Failure> {
         let links = members.iter().filter_map(|member| member.link.as_ref().ok());
-        let results = self.cluster.gather(links.map(|link| link.ask(self.request))).await;
+        let results = self.cluster.gather(links.map(|link| link.ask(self.request.clone()))).await;
         let (mut responses, mut budgets, mut refusal) = (Vec::new(), Budgets::default(), None);
         for (member, result) in members.iter_mut().filter(|member| member.link.is_ok()).zip(results) {
             match result.unwrap_or(Err(crate::base::client::Error::Late)) {
+                Ok(response) if response.prefix != self.request.prefix => {
+                    let why = "runs an older release, which cannot count by prefix";
+                    refusal = Some(Failure::new(ERROR, format!("{} {why}", member.name)));
+                    member.link = Err(why.to_owned());
+                }
                 Ok(mut response) => {
                     budgets.0.extend(response.budget.take().map(|budget| (member.name.clone(), budget)));
                     responses.push(response);
                 }
-                Err(error) => member.link = Err(reason(refusal.insert(error).clone())),
+                Err(error) => {
+                    member.link = Err(reason(error.clone()));
+                    refusal = Some(failure(error));
+                }
             }
         }
         if responses.is_empty() {
-            return Err(refusal.map_or_else(|| Failure::new(ERROR, "no member responds"), failure));
+            return Err(refusal.unwrap_or_else(|| Failure::new(ERROR, "no member responds")));
         }
         let missing =
             members.iter().filter_map(|one| Some(format!("{} ({})", one.name, one.link.as_ref().err()?)));
-        Ok(Merged { missing: missing.collect(), budgets, ..Merged::of(&responses, self.limit) })
+        let replicas = members.iter().filter(|one| one.is_replica && one.link.is_ok()).count();
+        Ok(Merged {
+            members: responses.len() - replicas,
+            replicas,
+            missing: missing.collect(),
+            budgets,
+            ..Merged::of(&responses, self.limit)
+        })
     }
 
     fn print(&self, merged: &Merged, show: impl Fn(&str) -> Result<(), Failure>) -> Result<(), Failure> {

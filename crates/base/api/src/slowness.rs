@@ -1,0 +1,184 @@
+//! Explains why requests are slow or fail, from the [measurements](crate::activity) of all members and replicas.
+//!
+//! **Problem.** One cause has symptoms everywhere. A member without CPU time also seems to have a slow disk and slow links, and its
+//! peers wait for the quorum. A list of symptoms would blame what is healthy.
+//!
+//! **Idea.** Causes are looked for in a fixed order, in each half minute by itself. A process that has a cause is *explained*, and its
+//! later symptoms are ignored. A machine is blamed only for what it has measured itself or what all of its peers see.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `machines` | members that are down, CPUs, disks and links |
+//! | `requests` | large lists, hot keys, errors, clients that do not read, and slow stages |
+
+mod machines;
+mod requests;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use crate::activity::{SLOW_REQUEST, keep_slowest, shown_duration};
+use crate::cairnpb::{Activity, Finding, ProcessActivity, SlowRequest, SlowResponse, Stages};
+
+/// The most findings in a response.
+const MAX_FINDINGS: usize = 10;
+
+/// A shorter window counts as this many seconds, so that the first moments of a process make no high rate.
+const SHORTEST_WINDOW: f64 = 5.0;
+
+impl SlowRequest {
+    /// The most requests in the response.
+    pub fn request_limit(&self) -> usize {
+        if self.limit == 0 { 20 } else { (self.limit as usize).min(1_000) }
+    }
+}
+
+/// Combines the responses of single processes, and finds the causes. The result has no header.
+pub fn explain(responses: impl IntoIterator<Item = SlowResponse>, limit: usize) -> SlowResponse {
+    let mut all = SlowResponse::default();
+    for response in responses {
+        all.requests.extend(response.requests);
+        all.processes.extend(response.processes);
+    }
+    keep_slowest(&mut all.requests, limit);
+    all.processes.sort_by(|a, b| a.name.cmp(&b.name));
+    let mut stages = Stages::default();
+    for process in &all.processes {
+        all.seconds = all.seconds.max(process.windows.iter().map(|window| window.seconds).sum());
+        for window in &process.windows {
+            all.request_count += window.requests;
+            all.slow_count += window.slow_requests;
+            stages.add(&window.stages.unwrap_or_default());
+        }
+    }
+    all.findings = findings(&all.processes);
+    all.summary = summary(&all, &stages);
+    all
+}
+
+/// The findings of all windows. One that repeats is listed once, as it was last seen.
+fn findings(processes: &[ProcessActivity]) -> Vec<Finding> {
+    let mut all: Vec<Finding> = Vec::new();
+    for age in 0..processes.iter().map(|process| process.windows.len()).max().unwrap_or(0) {
+        let measured = processes
+            .iter()
+            .filter_map(|process| Some(Measured { process, activity: process.windows.get(age)? }));
+        let mut window = Window { all: measured.collect(), explained: BTreeSet::new(), findings: Vec::new() };
+        let is_newest = age == 0;
+        machines::find_absent(&mut window, is_newest);
+        machines::find_cpu_shortage(&mut window);
+        requests::find_large_lists(&mut window);
+        machines::find_slow_disks(&mut window);
+        machines::find_bad_links(&mut window);
+        requests::find_hot_keys(&mut window);
+        requests::find_slow_stages(&mut window);
+        requests::find_errors(&mut window);
+        requests::find_unread(&mut window);
+        machines::find_general_causes(&mut window);
+
+        let end = window.all.iter().map(|one| one.activity.end).max().unwrap_or(0);
+        for finding in window.findings {
+            let is_repeated = |newer: &Finding| {
+                newer.cause == finding.cause && without_port(&newer.subject) == without_port(&finding.subject)
+            };
+            if is_newest || !all.iter().any(is_repeated) {
+                all.push(Finding { ended: if is_newest { 0 } else { end }, ..finding });
+            }
+        }
+    }
+    all.truncate(MAX_FINDINGS);
+    all
+}
+
+/// A subject without its port, if it is the address of a client.
+fn without_port(subject: &str) -> Result<std::net::IpAddr, &str> {
+    subject.parse::<std::net::SocketAddr>().map(|address| address.ip()).map_err(|_| subject)
+}
+
+fn summary(all: &SlowResponse, stages: &Stages) -> String {
+    let limit = shown_duration(SLOW_REQUEST.as_secs_f64());
+    let slowest = all.requests.first().map_or(0.0, |request| request.seconds);
+    let is_rare = all.slow_count * 100 <= all.request_count && slowest < 1.0;
+    match all.findings.first() {
+        Some(finding) if finding.ended != 0 => {
+            let newest = all.processes.iter().filter_map(|process| Some(process.windows.first()?.end)).max();
+            let ago = shown_duration(newest.unwrap_or(0).saturating_sub(finding.ended).max(1) as f64);
+            format!("Until {ago} ago: {}", finding.text)
+        }
+        Some(finding) => finding.text.clone(),
+        None if all.slow_count == 0 => format!("Nothing was slow: no request lasted {limit} or longer."),
+        None if is_rare => {
+            format!("Nothing was slow, apart from a few requests of up to {}.", shown_duration(slowest))
+        }
+        None => format!(
+            "The cause is unknown: no disk, link, CPU or client stands out. The slow requests spent most of \
+             their time in the stage \"{}\".",
+            stages.ranked()[0].0
+        ),
+    }
+}
+
+/// What one process has measured in one window.
+#[derive(Clone, Copy)]
+struct Measured<'a> {
+    process: &'a ProcessActivity,
+    activity: &'a Activity,
+}
+
+impl<'a> Measured<'a> {
+    fn name(&self) -> &'a str {
+        &self.process.name
+    }
+
+    /// For example `member m1`.
+    fn title(&self) -> String {
+        format!("{} {}", if self.process.is_replica { "replica" } else { "member" }, self.name())
+    }
+
+    /// An amount of this window as a rate. For an amount of seconds, that is its share of the time.
+    fn per_second(&self, amount: f64) -> f64 {
+        amount / self.activity.seconds.max(SHORTEST_WINDOW)
+    }
+
+    /// Whether more than a few of its requests were slow.
+    fn is_slow(&self) -> bool {
+        self.activity.slow_requests >= 3 && self.activity.slow_requests * 100 > self.activity.requests
+    }
+}
+
+/// The search for causes in one window.
+struct Window<'a> {
+    all: Vec<Measured<'a>>,
+    /// The processes that have a cause already.
+    explained: BTreeSet<&'a str>,
+    findings: Vec<Finding>,
+}
+
+impl<'a> Window<'a> {
+    fn members(&self) -> Vec<Measured<'a>> {
+        self.all.iter().filter(|one| !one.process.is_replica).copied().collect()
+    }
+
+    fn unexplained(&self) -> Vec<Measured<'a>> {
+        self.all.iter().filter(|one| !self.explained.contains(one.name())).copied().collect()
+    }
+
+    fn is_slow(&self) -> bool {
+        self.all.iter().any(Measured::is_slow)
+    }
+
+    /// Adds a finding, whose text gets a capital first letter.
+    fn report(&mut self, cause: &str, subject: &str, mut text: String, next_step: &str) {
+        if let Some(first) = text.get_mut(..1) {
+            first.make_ascii_uppercase();
+        }
+        let (cause, subject, next_step) = (cause.to_owned(), subject.to_owned(), next_step.to_owned());
+        self.findings.push(Finding { cause, subject, text, next_step, ended: 0 });
+    }
+}
+
+/// A share as a percentage, such as `87%`.
+fn percent(share: f64) -> String {
+    format!("{:.0}%", 100.0 * share.min(1.0))
+}

@@ -1,0 +1,259 @@
+//! The causes that lie in the requests of clients.
+
+use super::{Measured, Window};
+use crate::activity::shown_duration;
+use crate::binary_size;
+use crate::cairnpb::RequestGroup;
+use crate::cairnpb::request_group::Reason;
+
+/// Large lists are a finding from so many bytes per second on, or if they keep a process busy for [`NOTABLE_SHARE`].
+const LIST_BYTES_PER_SECOND: f64 = 2e6;
+
+/// The share of the time that the slow requests of one stage must fill.
+const NOTABLE_SHARE: f64 = 0.1;
+
+/// A key is hot from these rates on. Kubernetes writes none of its keys more than a few times per second.
+const HOT_WRITES_PER_SECOND: f64 = 20.0;
+const HOT_READS_PER_SECOND: f64 = 500.0;
+
+/// Fewer equal errors in a window are part of ordinary use, such as a read of a revision that was just compacted.
+const NOTABLE_ERRORS: i64 = 5;
+
+/// A client counts as frozen if it has left a response unread for so many seconds.
+const FROZEN_SECONDS: f64 = 3.0;
+
+/// The most clients or keys that one kind of cause names.
+const MAX_SUBJECTS: usize = 3;
+
+fn client(group: &RequestGroup) -> String {
+    group.client.as_ref().map(ToString::to_string).unwrap_or_default()
+}
+
+fn address(group: &RequestGroup) -> &str {
+    group.client.as_ref().map_or("", |client| client.shown_address())
+}
+
+fn key(group: &RequestGroup) -> String {
+    String::from_utf8_lossy(&group.key).into_owned()
+}
+
+/// The words ` for KEY`, if the group has a key.
+fn for_key(group: &RequestGroup) -> String {
+    if group.key.is_empty() { String::new() } else { format!(" for {}", key(group)) }
+}
+
+/// A group with the processes that have served its requests.
+struct Served<'a> {
+    group: RequestGroup,
+    by: Vec<Measured<'a>>,
+}
+
+impl Served<'_> {
+    fn per_second(&self, amount: f64) -> f64 {
+        self.by.iter().map(|one| one.per_second(amount)).fold(f64::MAX, f64::min)
+    }
+
+    fn places(&self) -> String {
+        match &self.by[..] {
+            [only] => only.title(),
+            all => Vec::from_iter(all.iter().map(Measured::name)).join(", "),
+        }
+    }
+}
+
+/// The heaviest groups of a reason, summed over `processes`.
+fn served<'a>(processes: &[Measured<'a>], reason: Reason) -> Vec<Served<'a>> {
+    let mut all: Vec<Served<'a>> = Vec::new();
+    for &process in processes {
+        for group in process.activity.groups_of(reason).cloned() {
+            match all.iter_mut().find(|known| known.group.is_same_group(&group)) {
+                Some(known) => {
+                    known.group.add(group);
+                    known.by.push(process);
+                }
+                None => all.push(Served { group, by: vec![process] }),
+            }
+        }
+    }
+    all.sort_by(|a, b| b.group.weight().total_cmp(&a.group.weight()));
+    all
+}
+
+/// Finds clients whose lists are large and frequent. Many clients can be the cause together, and the heaviest is then named.
+pub(super) fn find_large_lists(window: &mut Window<'_>) {
+    for (reason, manner, next_step) in [
+        (
+            Reason::UnpagedList,
+            "without a limit",
+            "Let that client list in pages, or watch instead of listing again.",
+        ),
+        (
+            Reason::LargePage,
+            "in large pages",
+            "Let that client watch instead of listing again, or move it to a replica.",
+        ),
+    ] {
+        let all = served(&window.all, reason);
+        let Some(heaviest) = all.first() else { continue };
+        let bytes: i64 = all.iter().map(|one| one.group.bytes).sum();
+        let is_heavy = |one: &Served<'_>| {
+            let is_explained = one.by.iter().all(|process| window.explained.contains(process.name()));
+            !is_explained && one.per_second(one.group.seconds) >= NOTABLE_SHARE
+        };
+        if heaviest.per_second(bytes as f64) < LIST_BYTES_PER_SECOND && !is_heavy(heaviest) {
+            continue;
+        }
+        let group = &heaviest.group;
+        let others = if 2 * group.bytes < bytes { " Other clients list as much." } else { "" };
+        let text = format!(
+            "client {} lists {} {manner}: {} lists of {} each at {}.{others}",
+            client(group),
+            if group.key[..] == [0] || group.key.is_empty() { "all keys".to_owned() } else { key(group) },
+            group.requests,
+            binary_size((group.bytes / group.requests.max(1)).unsigned_abs()),
+            heaviest.places()
+        );
+        window.report("large-lists", address(group), text, next_step);
+        window.explained.extend(heaviest.by.iter().map(Measured::name));
+    }
+}
+
+/// Finds single keys with very many writes or reads.
+pub(super) fn find_hot_keys(window: &mut Window<'_>) {
+    for (reason, kind, least, next_step) in [
+        (
+            Reason::FrequentWrite,
+            "write",
+            HOT_WRITES_PER_SECOND,
+            "Look for a loop in that client. `cairn log KEY` lists all authors.",
+        ),
+        (
+            Reason::FrequentRead,
+            "read",
+            HOT_READS_PER_SECOND,
+            "Let that client watch the key instead of polling it.",
+        ),
+    ] {
+        let all = served(&window.all, reason);
+        let Some(hottest) = all.first() else { continue };
+        let group = &hottest.group;
+        let rate = hottest.per_second(group.requests as f64);
+        // If many keys are about as busy, the load is even.
+        let stands_out = all.get(MAX_SUBJECTS).is_none_or(|other| group.requests >= 2 * other.group.requests);
+        if rate >= least && stands_out {
+            let text = format!(
+                "the key {} is hot: it gets {rate:.0} {kind} requests per second, such as those of client {}.",
+                key(group),
+                client(group)
+            );
+            window.report("hot-key", &key(group), text, next_step);
+        }
+    }
+}
+
+/// Finds requests that are slow by their own size or kind, at processes that have no other cause.
+pub(super) fn find_slow_stages(window: &mut Window<'_>) {
+    let unexplained = window.unexplained();
+    for (reason, cause, what, next_step) in [
+        (
+            Reason::Throttled,
+            "tenant-limit",
+            "wait for their tenant's write rate, or for space",
+            "Run `cairn tenant list`.",
+        ),
+        (
+            Reason::Applying,
+            "applying",
+            "are slow to apply, and delay all other writes",
+            "Let that client change fewer keys in one request.",
+        ),
+        (
+            Reason::DiskRead,
+            "disk-reads",
+            "wait for the disk of the database",
+            "Give the machine more memory for its page cache, or a faster disk.",
+        ),
+        (
+            Reason::Reading,
+            "reading",
+            "are slow to serve",
+            "Let that client send fewer or smaller requests of this kind.",
+        ),
+        (
+            Reason::Waiting,
+            "memory",
+            "wait for memory or for their turn",
+            "Run `cairn top --by client`, which shows the memory budget.",
+        ),
+        (
+            Reason::Sending,
+            "slow-client",
+            "wait for the client to read the responses",
+            "Check that client and its network.",
+        ),
+    ] {
+        let all = served(&unexplained, reason);
+        let Some(heaviest) = all.first() else { continue };
+        let group = &heaviest.group;
+        if heaviest.per_second(group.seconds) < NOTABLE_SHARE {
+            continue;
+        }
+        let text = format!(
+            "the {} requests of client {}{} {what}: {} of them lasted {} on average, at {}.",
+            group.method,
+            client(group),
+            for_key(group),
+            group.requests,
+            shown_duration(group.seconds / group.requests.max(1) as f64),
+            heaviest.places()
+        );
+        window.report(cause, address(group), text, next_step);
+        window.explained.extend(heaviest.by.iter().map(Measured::name));
+    }
+}
+
+/// Finds errors that repeat.
+pub(super) fn find_errors(window: &mut Window<'_>) {
+    let mut all = served(&window.all, Reason::Failed);
+    all.retain(|one| one.group.requests >= NOTABLE_ERRORS);
+    for one in all.iter().take(MAX_SUBJECTS) {
+        let group = &one.group;
+        let text = format!(
+            "{} {} requests failed at {} with \"{}\", such as one of client {}{}.",
+            group.requests,
+            group.method,
+            one.places(),
+            group.error,
+            client(group),
+            for_key(group)
+        );
+        match &one.by[..] {
+            [only] if window.all.len() > 1 => {
+                let next_step = "If the same requests succeed elsewhere, compare with `cairn settings`. Otherwise run `cairn status`.";
+                window.report("errors", only.name(), text, next_step);
+            }
+            _ => window.report("errors", address(group), text, "Run `cairn status`, and check that client."),
+        }
+    }
+}
+
+/// Finds clients that have stopped reading.
+pub(super) fn find_unread(window: &mut Window<'_>) {
+    let mut all = served(&window.all, Reason::Unread);
+    all.retain(|one| one.group.seconds >= FROZEN_SECONDS);
+    for one in all.iter().take(MAX_SUBJECTS) {
+        let group = &one.group;
+        let what = match group.key.is_empty() {
+            true => "its responses".to_owned(),
+            false => format!("the events of its watch on {}", key(group)),
+        };
+        let text = format!(
+            "client {} has not read {what} for {}, at {}.",
+            client(group),
+            shown_duration(group.seconds),
+            one.places()
+        );
+        let next_step = "Check whether that process is frozen, or restart it. `cairn clients` shows how far it is behind.";
+        window.report("slow-client", address(group), text, next_step);
+    }
+}

@@ -1,0 +1,140 @@
+//! `slow`: the slowest recent requests of the cluster, and why they were slow.
+
+use api::activity::{SLOW_REQUEST, shown_duration};
+use api::cairnpb::{SlowRequest, SlowResponse, TimedRequest};
+use go::flags::Kind;
+
+use super::clients::shown_range;
+use crate::base::command::{Call, Command, Run, group};
+use crate::base::failure::Failure;
+use crate::base::flags::flag;
+use crate::base::output::{self, Format, text};
+use crate::base::sheet::{self, Sheet};
+use crate::connection::cluster::Cluster;
+use crate::connection::everyone::{self, Responses};
+use crate::reading::moment::{self, Moment, Typed};
+
+const HELP: &str = r#"Explains why requests are slow or fail. The first line names the main cause,
+such as a member's disk or CPU, a link, or a client's large lists. Further
+causes follow, and then the slowest requests of all members and replicas.
+
+A request is slow from 25 ms on. STAGES shows where its time went:
+  waiting   for memory, for a turn, or for a tenant's write rate
+  disk      for the disk of the member that served it
+  quorum    for the other members
+  applying  its change
+  reading   keys, or other work such as checking a password
+  sending   a long response, as fast as the client read it
+
+Each member remembers the last hour, until it restarts."#;
+
+pub(super) const COMMAND: Command = Command {
+    usage: "slow",
+    group: group::CLUSTER,
+    short: "Shows the slowest recent requests, and names the cause",
+    long: HELP,
+    flags: &[
+        flag("since", Kind::Text, "1m", "start of the period, such as 20s, 1h or 14:05"),
+        flag("limit", Kind::Uint32, "10", "maximum number of requests, up to 1000"),
+    ],
+    run: Some(Run::Client(|call| Box::pin(slow(call)))),
+    ..Command::NONE
+};
+
+/// A stage with a smaller share of a request's time is not shown.
+const SMALLEST_SHARE: f64 = 0.05;
+
+async fn slow(mut call: Call) -> Result<(), Failure> {
+    if let Some(word) = call.args.first() {
+        return Err(Failure::args(format!("slow accepts only flags, not {word:?}")));
+    }
+    let limit = u32::try_from(call.flags.uint("limit")).unwrap_or(u32::MAX);
+    let request = SlowRequest { seconds: period(&call)?, limit, whole_cluster: false };
+    let cluster = Cluster::connect_without_quorum(&mut call).await?;
+    let mut processes = cluster.reach_everyone().await?;
+    let Responses { by_name, missing, lacks_member } =
+        Responses::of(&cluster, &mut processes, request).await?;
+    let responses = by_name.into_iter().map(|(_, response)| response);
+    let all = api::slowness::explain(responses, request.request_limit());
+    let all = SlowResponse { missing, processes: Vec::new(), ..all };
+
+    let is_for_people = matches!(cluster.output.format, Format::Simple | Format::Table);
+    if is_for_people {
+        text(&explanation(&all))?;
+    }
+    if !is_for_people || !all.requests.is_empty() {
+        table(&all.requests).show(&cluster.output, || output::message("cairnpb.SlowResponse", &all))?;
+    }
+    everyone::finish(&all.missing, lacks_member)
+}
+
+/// The seconds since `--since`. 0 stands for the members' default.
+fn period(call: &Call) -> Result<u32, Failure> {
+    let now = moment::now();
+    match Typed::of(call, "since").map(|since| since.parse_at(now)).transpose()? {
+        None => Ok(0),
+        Some(Moment::Time(time)) => Ok(u32::try_from(now - time.seconds).unwrap_or(u32::MAX).max(1)),
+        Some(Moment::Revision(_)) => {
+            Err(Failure::args("--since needs a time with a unit, such as 30s or 10m"))
+        }
+    }
+}
+
+/// The summary, the findings with their next steps, and the share of slow requests.
+fn explanation(all: &SlowResponse) -> String {
+    let mut lines = vec![all.summary.clone()];
+    for (place, finding) in all.findings.iter().enumerate() {
+        // The summary has the text of the first.
+        match finding.ended {
+            _ if place == 0 => {}
+            0 => lines.push(format!("Also: {}", finding.text)),
+            ended => lines.push(format!("Until {}: {}", sheet::time(ended), finding.text)),
+        }
+        lines.push(format!("  Next step: {}", finding.next_step));
+    }
+    if all.findings.is_empty() {
+        lines.push(
+            "  If a client still waits or fails, try a longer --since, `cairn locks`, `cairn clients` or `cairn status`."
+                .to_owned(),
+        );
+    }
+    let share = format!(
+        "In the last {}, {} of {} lasted {} or longer.",
+        shown_duration(all.seconds),
+        sheet::number(all.slow_count),
+        sheet::count(all.request_count as usize, "request", "requests"),
+        shown_duration(SLOW_REQUEST.as_secs_f64())
+    );
+    // Keys, user agents and errors come from clients.
+    let findings: String = lines.iter().map(|line| sheet::name(line) + "\n").collect();
+    format!("{findings}\n{share}\n")
+}
+
+fn table(requests: &[TimedRequest]) -> Sheet {
+    let mut table =
+        Sheet::new(&[" ended", "took", " stages", " at", " method", "size", " result", " keys", " client"]);
+    for request in requests {
+        let stages = request.stages.unwrap_or_default().ranked().into_iter();
+        let shown = stages
+            .filter(|(_, seconds)| *seconds >= SMALLEST_SHARE * request.seconds)
+            .map(|(stage, seconds)| format!("{stage} {:.0}%", 100.0 * seconds / request.seconds));
+        let keys = match request.operations {
+            0 => String::new(),
+            1 => shown_range(&request.key, &request.range_end),
+            all => format!("{} and {} more", shown_range(&request.key, &request.range_end), all - 1),
+        };
+        let time = sheet::time(request.time);
+        table.rows.push(vec![
+            time.split_once(' ').map_or(&time[..], |(_, clock)| clock).to_owned(),
+            shown_duration(request.seconds),
+            Vec::from_iter(shown).join(", "),
+            sheet::name(&request.process),
+            sheet::name(&request.method),
+            sheet::size(request.bytes),
+            sheet::name(if request.error.is_empty() { &request.code } else { &request.error }),
+            keys,
+            request.client.as_ref().map(|client| sheet::name(&client.to_string())).unwrap_or_default(),
+        ]);
+    }
+    table
+}

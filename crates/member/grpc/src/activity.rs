@@ -1,0 +1,140 @@
+//! What has been slow in this process during the last hour, for `cairn slow`.
+//!
+//! Each thread notes its remarkable calls in a [`Journal`]. Every five seconds, the journals and the measurements of the machine become
+//! one *slice*, which is kept in its encoded form. [`api::slowness`] draws the conclusions.
+
+mod journal;
+mod stages;
+
+use std::collections::VecDeque;
+use std::time::{Duration, UNIX_EPOCH};
+
+use api::KeyRange;
+use api::activity::{GROUPS_PER_REASON, MEMORY, WINDOW, keep_slowest};
+use api::cairnpb::request_group::Reason;
+use api::cairnpb::{Activity, ProcessActivity, RequestGroup, SlowRequest, SlowResponse};
+use parking_lot::Mutex;
+use prost::Message as _;
+use server::Member;
+
+pub(crate) use self::journal::{EndedCall, Journal};
+use crate::load::Load;
+
+/// The slowest requests that a slice keeps.
+const SLOWEST_PER_SLICE: usize = 10;
+
+/// The most bytes of all slices. An hour fits, unless it is full of slow requests with long keys.
+const MAX_BYTES: usize = 2 << 20;
+
+/// The watches of a client that does not read, among which the one that is furthest behind is looked for.
+const VISITED_WATCHES: usize = 1_000;
+
+/// The slices of a process.
+#[derive(Default)]
+pub(crate) struct History(Mutex<Slices>);
+
+#[derive(Default)]
+struct Slices {
+    /// The slice that is being filled.
+    current: Activity,
+    /// When `current` was last brought up to date, on the member's clock.
+    measured: Duration,
+    /// The encoded slices with their ends on that clock, the oldest first.
+    past: VecDeque<(Duration, Box<[u8]>)>,
+    bytes: usize,
+}
+
+impl History {
+    /// Adds what has happened since the last call to the current slice.
+    pub(crate) fn update(&self, member: &Member, load: &Load) {
+        // This locks shards, whose tasks may wait for the slices.
+        let groups = find_unread(member);
+        let mut slices = self.0.lock();
+        let now = member.now();
+        let seconds = now.saturating_sub(std::mem::replace(&mut slices.measured, now)).as_secs_f64();
+        let end = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs() as i64);
+        let machine = Activity { seconds, end, groups, ..server::measure_vitals(member) };
+        for activity in load.take_journals().chain([machine]) {
+            slices.current.add(activity, SLOWEST_PER_SLICE);
+        }
+    }
+
+    /// Completes the current slice, and forgets those that are too old or too many.
+    pub(crate) fn end_slice(&self, member: &Member, load: &Load) {
+        self.update(member, load);
+        let slices = &mut *self.0.lock();
+        let encoded = std::mem::take(&mut slices.current).encode_to_vec().into_boxed_slice();
+        slices.bytes += encoded.len();
+        slices.past.push_back((slices.measured, encoded));
+        while let Some((end, oldest)) = slices.past.front()
+            && (slices.bytes > MAX_BYTES || *end + MEMORY < slices.measured)
+        {
+            slices.bytes -= oldest.len();
+            slices.past.pop_front();
+        }
+    }
+
+    /// The measurements and the slowest requests of this process, without conclusions. Call it off the shards.
+    pub(crate) fn report(&self, member: &Member, load: &Load, request: &SlowRequest) -> SlowResponse {
+        self.update(member, load);
+        let period = Duration::from_secs(if request.seconds == 0 { 60 } else { request.seconds.into() });
+        // A copy, so that the task that ends slices does not wait for the decoding.
+        let (current, past) = {
+            let slices = self.0.lock();
+            let aged = slices.past.iter().rev().map(|(end, slice)| (slices.measured - *end, slice.clone()));
+            (slices.current.clone(), Vec::from_iter(aged.take_while(|(age, _)| *age < period)))
+        };
+        let past = past.into_iter().map(|(age, slice)| (age, Activity::decode(&*slice).unwrap_or_default()));
+        let mut windows: Vec<Activity> = Vec::new();
+        let mut requests = Vec::new();
+        for (age, mut slice) in std::iter::once((Duration::ZERO, current)).chain(past) {
+            requests.append(&mut slice.slowest);
+            let window = (age.as_secs() / WINDOW.as_secs()) as usize;
+            windows.resize_with(windows.len().max(window + 1), Activity::default);
+            windows[window].add(slice, 0);
+        }
+        keep_slowest(&mut requests, request.request_limit());
+
+        let name = member.config().duties.name.clone();
+        requests.iter_mut().for_each(|request| request.process.clone_from(&name));
+        let peers = server::peer_names(member).into_iter();
+        let is_replica = member.replication.is_replica();
+        let process = ProcessActivity {
+            name,
+            is_replica,
+            has_leader: if is_replica {
+                server::replica_obstacle(member).is_none()
+            } else {
+                member.raft().leader() != 0
+            },
+            disconnected: peers
+                .filter(|(id, _)| member.active_since(*id).is_none())
+                .map(|(_, name)| name)
+                .collect(),
+            windows,
+        };
+        SlowResponse { requests, processes: vec![process], ..SlowResponse::default() }
+    }
+}
+
+/// Marks the connections whose clients do not read, and returns a group for each of those that have not for longest.
+fn find_unread(member: &Member) -> Vec<RequestGroup> {
+    let unread = member.memory().budget().take_unread().into_iter();
+    let mut unread =
+        Vec::from_iter(unread.filter_map(|(id, seconds)| Some((member.clients.get(id)?, seconds))));
+    unread.iter().for_each(|(connection, seconds)| connection.note_unread(*seconds, member.now()));
+    unread.sort_by_key(|(_, seconds)| std::cmp::Reverse(*seconds));
+    unread.truncate(GROUPS_PER_REASON);
+    let groups = unread.into_iter().map(|(connection, seconds)| {
+        let described = connection.describe(member, &KeyRange::all(), 1, VISITED_WATCHES);
+        let watch = described.watches.into_iter().find(|watch| watch.behind > 0);
+        RequestGroup {
+            reason: Reason::Unread.into(),
+            client: described.client,
+            key: watch.map(|watch| watch.key).unwrap_or_default(),
+            seconds: seconds.into(),
+            ..RequestGroup::default()
+        }
+    });
+    groups.collect()
+}

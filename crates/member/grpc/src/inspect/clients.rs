@@ -1,0 +1,50 @@
+//! The `Clients` RPC: the connections of this process or of the whole cluster, with their watches.
+
+use std::sync::Arc;
+
+use api::KeyRange;
+use api::cairnpb::{ClientsRequest, ClientsResponse};
+use server::Member;
+use service::Call;
+use tonic::Status;
+
+use super::cluster::{self, CLIENTS, Gathered};
+use crate::record::Observers;
+use crate::services::Handlers;
+
+pub(crate) async fn clients(
+    handlers: &Handlers,
+    call: &Call,
+    request: ClientsRequest,
+) -> Result<ClientsResponse, Status> {
+    let (member, observers, asked) = (&*handlers.member, Arc::clone(&handlers.observers), request.clone());
+    let mut all = server::report(member, move |member| of(member, &observers, &asked)).await;
+    if request.whole_cluster {
+        let own = std::mem::take(&mut all);
+        let Gathered { reports, missing } = cluster::ask_all(member, call, CLIENTS, &request, own).await;
+        reports.into_iter().for_each(|(_, report)| all.add(report, request.connection_limit()));
+        all.missing = missing;
+    }
+    Ok(ClientsResponse { header: Some(member.header(0)), ..all })
+}
+
+/// The connections of this process. It visits every watch, so call it off the shards.
+pub(super) fn of(member: &Member, observers: &Observers, request: &ClientsRequest) -> ClientsResponse {
+    // This marks the clients that do not read.
+    observers.history.update(member, &observers.load);
+    let (range, limit) = (KeyRange::prefix(&request.prefix), request.connection_limit());
+    let mut found = ClientsResponse::default();
+    for connection in member.clients.all() {
+        let described = connection.describe(member, &range, request.watch_limit(), usize::MAX);
+        if request.prefix.is_empty() || described.watch_count > 0 {
+            found.connection_count += 1;
+            found.watch_count += described.watch_count;
+            found.connections.push(described);
+        }
+        if found.connections.len() == 2 * limit {
+            found.keep_first(limit);
+        }
+    }
+    found.keep_first(limit);
+    found
+}

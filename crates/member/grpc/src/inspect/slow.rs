@@ -1,0 +1,29 @@
+//! The `Slow` RPC: the slowest recent requests of this process or of the whole cluster, with their causes.
+
+use std::sync::Arc;
+
+use api::cairnpb::{SlowRequest, SlowResponse};
+use api::slowness::explain;
+use service::Call;
+use tonic::Status;
+
+use super::cluster::{self, Gathered, SLOW};
+use crate::services::Handlers;
+
+pub(crate) async fn slow(
+    handlers: &Handlers,
+    call: &Call,
+    request: SlowRequest,
+) -> Result<SlowResponse, Status> {
+    let (member, observers) = (&*handlers.member, Arc::clone(&handlers.observers));
+    let own =
+        server::report(member, move |member| observers.history.report(member, &observers.load, &request))
+            .await;
+    let header = Some(member.header(0));
+    if !request.whole_cluster {
+        return Ok(SlowResponse { header, ..explain([own], request.request_limit()) });
+    }
+    let Gathered { reports, missing } = cluster::ask_all(member, call, SLOW, &request, own).await;
+    let all = explain(reports.into_iter().map(|(_, report)| report), request.request_limit());
+    Ok(SlowResponse { header, missing, processes: Vec::new(), ..all })
+}

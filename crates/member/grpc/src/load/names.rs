@@ -1,0 +1,171 @@
+//! The names under which calls are counted, and their packed form in the table of a thread.
+
+use std::net::IpAddr;
+
+use api::Method;
+
+/// The bytes of a user, a user agent or a folder that count. Longer ones with the same beginning are one name.
+const NAME_BYTES: usize = 128;
+
+/// The client of a call, and its method.
+#[derive(Clone, Copy)]
+pub(crate) struct Who<'a> {
+    /// The method's index in [`Method::ALL`].
+    pub(crate) number: usize,
+    /// None on a Unix socket.
+    pub(crate) address: Option<IpAddr>,
+    pub(crate) agent: &'a [u8],
+    pub(crate) user: &'a str,
+}
+
+/// The names by which calls are added up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum By {
+    Folder,
+    Client,
+    User,
+    Method,
+    Key,
+}
+
+/// The folder of a key: two names deep at most, with the separator at its end. A key without slashes is in the folder
+/// that ends at its first other separator, if it has one.
+///
+/// ```text
+/// /registry/pods/default/web   /registry/pods/
+/// app/colour                   app/
+/// session:17                   session:
+/// colour
+/// ```
+pub(crate) fn folder(key: &[u8]) -> &[u8] {
+    let names = if key.first() == Some(&b'/') { 3 } else { 2 };
+    let key = &key[..key.len().min(NAME_BYTES)];
+    let mut ends = key.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at + 1);
+    let mut end = 0;
+    for _ in 0..names {
+        end = ends.next().unwrap_or(end);
+    }
+    if end == 0 {
+        let colon = key.iter().position(|byte| *byte == b':');
+        end = colon.or_else(|| key.iter().position(|byte| b"-_.|".contains(byte))).map_or(0, |at| at + 1);
+    }
+    &key[..end]
+}
+
+/// Whether all keys that begin with `folder` have it as their folder, because it is as deep as a folder can be.
+pub(crate) fn has_no_subfolders(folder: &[u8]) -> bool {
+    let slashes = folder.iter().filter(|byte| **byte == b'/').count();
+    slashes == if folder.first() == Some(&b'/') { 3 } else { 2 }
+}
+
+/// The folder of a key directly below `prefix`, or else `prefix` itself. The key begins with that prefix.
+pub(super) fn folder_below<'a>(prefix: &[u8], key: &'a [u8]) -> &'a [u8] {
+    let mut rest = key[prefix.len()..].iter().take(NAME_BYTES);
+    &key[..prefix.len() + rest.position(|byte| *byte == b'/').map_or(0, |at| at + 1)]
+}
+
+/// Which sums an entry with a folder belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Scope(pub(super) u8);
+
+impl Scope {
+    /// All sums.
+    pub(super) const ALL: Scope = Scope(0);
+    /// Only those of folders. The sums of clients have the same events from an entry without a folder.
+    pub(super) const FOLDERS: Scope = Scope(1);
+    /// Each number from this one on stands for the sums of one tracked prefix.
+    pub(super) const FIRST_PREFIX: Scope = Scope(2);
+}
+
+/// Replaces the contents of `packed` by the name of an entry. [`Unpacked::of`] reads it.
+pub(super) fn pack(who: Who<'_>, place: Option<(Scope, &[u8])>, packed: &mut Vec<u8>) {
+    packed.clear();
+    // Both lengths are below 256.
+    let agent = &who.agent[..who.agent.len().min(NAME_BYTES)];
+    let user = &who.user.as_bytes()[..who.user.len().min(NAME_BYTES)];
+    packed.extend([who.number as u8, agent.len() as u8, user.len() as u8]);
+    match who.address {
+        None => packed.push(0),
+        Some(IpAddr::V4(address)) => {
+            packed.push(4);
+            packed.extend(address.octets());
+        }
+        Some(IpAddr::V6(address)) => {
+            packed.push(16);
+            packed.extend(address.octets());
+        }
+    }
+    packed.extend_from_slice(agent);
+    packed.extend_from_slice(user);
+    if let Some((scope, folder)) = place {
+        packed.push(scope.0);
+        packed.extend_from_slice(folder);
+    }
+}
+
+/// The parts of an entry's name.
+pub(super) struct Unpacked<'a> {
+    pub(super) method: &'a [u8],
+    /// The length of the address, the address, and the user agent.
+    pub(super) client: &'a [u8],
+    pub(super) user: &'a [u8],
+    /// None for calls without keys.
+    pub(super) place: Option<(Scope, &'a [u8])>,
+}
+
+impl Unpacked<'_> {
+    pub(super) fn of(packed: &[u8]) -> Unpacked<'_> {
+        let [agent, user, address] = [1, 2, 3].map(|at| usize::from(packed[at]));
+        let (client, rest) = packed[3..].split_at(1 + address + agent);
+        let (user, rest) = rest.split_at(user);
+        let place = rest.split_first().map(|(scope, folder)| (Scope(*scope), folder));
+        Unpacked { method: &packed[..1], client, user, place }
+    }
+}
+
+/// The name of a row as people read it.
+pub(crate) fn shown(by: By, name: &[u8]) -> String {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    match (by, name) {
+        (By::Folder | By::User | By::Key, name) => text(name),
+        (By::Method, &[number, ..]) => {
+            let method = Method::ALL.get(usize::from(number));
+            method.map(|method| method.path()[1..].to_owned()).unwrap_or_default()
+        }
+        (By::Client, &[4, a, b, c, d, ref agent @ ..]) => {
+            format!("{} {}", IpAddr::from([a, b, c, d]), text(agent)).trim_end().to_owned()
+        }
+        (By::Client, &[16, ref rest @ ..]) if rest.len() >= 16 => {
+            let (address, agent) = rest.split_at(16);
+            let address: [u8; 16] = address.try_into().unwrap_or_default();
+            format!("{} {}", IpAddr::from(address), text(agent)).trim_end().to_owned()
+        }
+        (By::Client, name) => {
+            format!("unix {}", text(name.get(1..).unwrap_or_default())).trim_end().to_owned()
+        }
+        (By::Method, []) => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn folders_are_two_names_deep() {
+        for (key, expected) in [
+            ("/registry/pods/default/web", "/registry/pods/"),
+            ("/registry/pods/", "/registry/pods/"),
+            ("/registry/ranges", "/registry/"),
+            ("app/colour", "app/"),
+            ("app/a/b/c", "app/a/"),
+            ("colour", ""),
+            ("user-session:17:a", "user-session:"),
+            ("job_17", "job_"),
+            ("/", "/"),
+            ("", ""),
+        ] {
+            assert_eq!(folder(key.as_bytes()), expected.as_bytes(), "{key}");
+        }
+    }
+}
