@@ -47,8 +47,8 @@ def names_subject(now: Round, text: str) -> bool:
 
 
 def is_furthest_behind(now: Round, text: str) -> bool:
-    furthest = max(json.loads(text)["connections"], key=lambda connection: connection.get("behind") or 0)
-    return bool(furthest.get("behind")) and furthest["address"] in now.subjects()
+    first = json.loads(text)["connections"][0]
+    return bool(first["watches"][0].get("behind")) and first["client"]["address"] in now.subjects()
 
 
 def names_setting(now: Round, text: str) -> bool:
@@ -62,11 +62,11 @@ class Expected:
     # Further commands, each with the check of its output.
     commands: Mapping[str, Callable[[Round, str], bool]] = dataclasses.field(default_factory=dict)
     # The causes of findings that may have another subject, such as the clients that get errors.
-    tolerated: str = "unknown"
+    tolerated: str = ""
 
 
 EXPECTED = {
-    "healthy": Expected(tolerated=""),
+    "healthy": Expected(),
     "leader-disk": Expected("disk"),
     "follower-disk": Expected("disk"),
     "lossy-link": Expected("link"),
@@ -74,9 +74,9 @@ EXPECTED = {
     "paused-cpu": Expected("cpu"),
     "large-lists": Expected("large-lists"),
     "hot-key": Expected("hot-key", {"top --once --by key": names_subject}),
-    "frozen-watcher": Expected("", {"clients -w json": is_furthest_behind, "clients": names_subject}),
-    "differing-setting": Expected("", {"settings": names_setting}, tolerated="unknown errors"),
-    "write-rate": Expected("write-rate"),
+    "frozen-watcher": Expected("slow-client", {"clients -w json": is_furthest_behind, "clients": names_subject}),
+    "differing-setting": Expected("errors", {"settings": names_setting}),
+    "write-rate": Expected("tenant-limit"),
     "held-lock": Expected("", {"locks": names_subject}),
     "frozen-member": Expected("member-down"),
     "distant-leader": Expected("link"),
@@ -85,7 +85,7 @@ EXPECTED = {
 
 
 def judge_findings(now: Round, text: str) -> Iterator[str]:
-    expected, findings = EXPECTED[now.name], json.loads(text)["findings"]
+    expected, findings = EXPECTED[now.name], json.loads(text).get("findings", [])
     right = [finding for finding in findings if mentions(finding["subject"], now.subjects())]
     if expected.causes and not any(finding["cause"] in expected.causes.split() for finding in right):
         yield f"`cairn slow` does not name the subject under {expected.causes}"

@@ -267,6 +267,7 @@ SUITES = {
     "diagnosis": Suite(["etcd", "kubernetes"], long=[
         Step('tests/launch diagnosis --seed "$SOAK_SEED" --logs "$LOGS/diagnosis"', 9, ALONE, variables=IN_MEMORY,
              gate=f"{SERVER} crates/cli/ctl/ tests/suites/diagnosis/"),
+        Step("tests/launch many-clients", 0.5, ALONE),
     ]),
     "documentation": Suite(long=[
         Step("cargo doc --workspace --no-deps --locked --quiet --lib --bins --example map", 4, 2,
