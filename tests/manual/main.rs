@@ -30,7 +30,6 @@ use shell::Shell;
 const NOT_REPLAYED: &[(&str, &str)] = &[
     ("cargo run ", "builds; the member that it starts runs here already"),
     ("cargo install ", "builds, and changes the machine"),
-    ("rustup component add ", "the same; scripts/test/packages runs its installation"),
     ("kubectl ", "needs Kubernetes; scripts/test/kubeadm runs them"),
     ("helm upgrade ", "the same"),
     ("cairn check linearizability", "takes a minute; scripts/test/linearizability has the like"),

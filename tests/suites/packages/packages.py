@@ -96,7 +96,7 @@ def main() -> None:
 
 
 def test_install(binary: pathlib.Path, home: pathlib.Path) -> None:
-    """The README's installation also replaces a binary that is running."""
+    """`scripts/package --install` also replaces a binary that is running."""
     install = ["env", f"CARGO_HOME={home}", str(ROOT / "scripts/package"), "--install", f"--binary={binary}"]
     installed = str(home / "bin/cairn")
     expect("the installed path", run(*install).strip(), installed)
