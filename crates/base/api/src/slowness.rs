@@ -34,9 +34,14 @@ impl SlowRequest {
     }
 }
 
-/// Combines the responses of single processes, and finds the causes. The result has no header.
-pub fn explain(responses: impl IntoIterator<Item = SlowResponse>, limit: usize) -> SlowResponse {
-    let mut all = SlowResponse::default();
+/// Combines the responses of single processes, and finds the causes. `missing` has the other processes, each as `name: reason`.
+/// The result has no header.
+pub fn explain(
+    responses: impl IntoIterator<Item = SlowResponse>,
+    missing: Vec<String>,
+    limit: usize,
+) -> SlowResponse {
+    let mut all = SlowResponse { missing, ..SlowResponse::default() };
     for response in responses {
         all.requests.extend(response.requests);
         all.processes.extend(response.processes);
@@ -54,6 +59,11 @@ pub fn explain(responses: impl IntoIterator<Item = SlowResponse>, limit: usize) 
     }
     all.findings = findings(&all.processes);
     all.summary = summary(&all, &stages);
+    if !all.missing.is_empty() && all.findings.first().is_none_or(|finding| finding.ended != 0) {
+        let names = all.missing.iter().map(|one| one.split_once(": ").map_or(&one[..], |(name, _)| name));
+        let names = Vec::from_iter(names).join(", ");
+        all.summary = format!("There is no report from {names}. At the others: {}", all.summary);
+    }
     all
 }
 
@@ -67,15 +77,16 @@ fn findings(processes: &[ProcessActivity]) -> Vec<Finding> {
         let mut window = Window { all: measured.collect(), explained: BTreeSet::new(), findings: Vec::new() };
         let is_newest = age == 0;
         machines::find_absent(&mut window, is_newest);
+        machines::find_unresponsive(&mut window);
         machines::find_cpu_shortage(&mut window);
         requests::find_large_lists(&mut window);
         machines::find_slow_disks(&mut window);
-        machines::find_bad_links(&mut window);
+        machines::find_bad_links(&mut window, is_newest);
         requests::find_hot_keys(&mut window);
         requests::find_slow_stages(&mut window);
-        requests::find_errors(&mut window);
         requests::find_unread(&mut window);
         machines::find_general_causes(&mut window);
+        requests::find_errors(&mut window);
 
         let end = window.all.iter().map(|one| one.activity.end).max().unwrap_or(0);
         for finding in window.findings {
@@ -104,7 +115,7 @@ fn summary(all: &SlowResponse, stages: &Stages) -> String {
         Some(finding) if finding.ended != 0 => {
             let newest = all.processes.iter().filter_map(|process| Some(process.windows.first()?.end)).max();
             let ago = shown_duration(newest.unwrap_or(0).saturating_sub(finding.ended).max(1) as f64);
-            format!("Until {ago} ago: {}", finding.text)
+            format!("Last seen {ago} ago: {}", finding.text)
         }
         Some(finding) => finding.text.clone(),
         None if all.slow_count == 0 => format!("Nothing was slow: no request lasted {limit} or longer."),

@@ -138,7 +138,7 @@ impl Host for Member {
         if before.leader != now.leader {
             if now.leader != 0 {
                 self.recent.elections.note(self.now(), ());
-                self.vitals.leader_changed();
+                self.vitals.has_leader(now.leader);
             }
             tracing::info!(
                 "local-member-id" = format!("{:x}", self.id()),

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use api::cairnpb::{Activity, LinkActivity};
@@ -19,6 +20,8 @@ const MAIN_THREADS: [&str; 6] = ["shard-0", "shard-1", "peers", "wal", "apply", 
 #[derive(Default)]
 pub(crate) struct Vitals {
     noted: Mutex<Noted>,
+    /// The last leader; 0 before the first.
+    leader: AtomicU64,
     /// None before the first measurement.
     threads: Mutex<Option<Vec<ThreadTimes>>>,
 }
@@ -52,9 +55,10 @@ impl Vitals {
         self.noted.lock().overslept += late;
     }
 
-    /// Notes that another member has become the leader.
-    pub(crate) fn leader_changed(&self) {
-        self.noted.lock().leader_changes += 1;
+    /// Notes a leader. The first one after the start of the process is no change.
+    pub(crate) fn has_leader(&self, leader: u64) {
+        let is_change = self.leader.swap(leader, Ordering::Relaxed) != 0;
+        self.noted.lock().leader_changes += i64::from(is_change);
     }
 }
 

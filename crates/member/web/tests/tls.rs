@@ -210,7 +210,7 @@ fn a_client_certificate_that_expires_soon_is_reported_by_its_name() {
         let problems = inspect.overview(OverviewRequest {}).await.unwrap().into_inner().problems;
         let of_ann = problems.iter().find(|problem| problem.text.contains("\"ann\"")).unwrap();
         assert_eq!((of_ann.name.as_str(), of_ann.severity.as_str()), ("CertificateExpires", "warning"));
-        assert!(of_ann.text.contains("presented from 127.0.0.1, expires within"), "{of_ann:?}");
+        assert!(of_ann.text.contains("of a client at 127.0.0.1 expires within"), "{of_ann:?}");
         let listed = inspect.clients(ClientsRequest::default()).await.unwrap().into_inner().connections;
         assert!(listed.iter().all(|connection| connection.certificate_expiry > 0));
         assert_eq!(Vec::from_iter(listed.into_iter().map(|one| one.client.unwrap().user)), ["root", "ann"]);

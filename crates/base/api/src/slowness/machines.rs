@@ -37,12 +37,14 @@ pub(super) fn find_absent(window: &mut Window<'_>, is_newest: bool) {
         let is_absent =
             is_newest && others.clone().all(|one| one.process.disconnected.iter().any(|name| name == peer));
         let was_absent = others.all(|one| link_to(one, peer).is_none_or(|link| link.failed_probes > 0));
-        let state = if is_absent && members.iter().any(|one| one.name() == peer) {
+        let has_reported = members.iter().any(|one| one.name() == peer);
+        let state = if is_absent && has_reported {
             Some("is cut off from the other members")
         } else if is_absent {
             Some("is down, frozen or cut off")
         } else {
-            (was_absent && window.is_slow()).then_some("did not respond to the other members for a while")
+            (was_absent && has_reported && window.is_slow())
+                .then_some("did not respond to the other members for a while")
         };
         if let Some(state) = state {
             window.report(
@@ -61,6 +63,27 @@ pub(super) fn find_absent(window: &mut Window<'_>, is_newest: bool) {
             let text = format!("{} is cut off from the cluster, or far behind it.", replica.title());
             window.report("link", replica.name(), text, "Run `cairn status` at that replica.");
             window.explained.insert(replica.name());
+        }
+    }
+}
+
+/// Finds members that are too slow to report, although they are connected. Without their own measurements, their CPU cannot be told
+/// from their network.
+pub(super) fn find_unresponsive(window: &mut Window<'_>) {
+    let members = window.members();
+    let peers = members.iter().flat_map(|one| &one.activity.links).map(|link| link.peer.as_str());
+    for peer in BTreeSet::from_iter(peers) {
+        let is_late = |link: &LinkActivity| link.late_probes + link.failed_probes >= 2;
+        let has_reported = members.iter().any(|one| one.name() == peer);
+        let is_named =
+            window.findings.iter().any(|finding| finding.subject.split(", ").any(|name| name == peer));
+        if !has_reported && !is_named && members.iter().all(|one| link_to(one, peer).is_some_and(is_late)) {
+            let text = format!(
+                "member {peer} responds to its peers very late, and has sent no report. It probably lacks CPU time \
+                 or keeps pausing, unless its whole network is failing."
+            );
+            window.report("cpu", peer, text, CHECK_CPU);
+            window.explained.insert(peer);
         }
     }
 }
@@ -120,8 +143,8 @@ pub(super) fn find_cpu_shortage(window: &mut Window<'_>) {
 fn has_slow_disk(one: &Measured<'_>) -> bool {
     let activity = one.activity;
     let are_most = activity.slow_syncs >= 5 && 2 * activity.slow_syncs >= activity.syncs;
-    // A process that lacks CPU time is also slow to notice the end of a sync.
-    !is_starved(one) && (are_most || one.per_second(activity.slow_sync_seconds) >= 0.1)
+    // A process that lacks CPU time is at times slow to notice the end of a sync.
+    are_most || !is_starved(one) && one.per_second(activity.slow_sync_seconds) >= 0.1
 }
 
 fn mean_slow_sync(one: &Measured<'_>) -> String {
@@ -169,10 +192,10 @@ struct BadLink<'a> {
 }
 
 /// Judges a link by the probes of one end. Distance is normal in many clusters, so a long round trip is a fault only with
-/// `counts_distance`.
-fn link_fault(link: &LinkActivity, counts_distance: bool) -> Option<[String; 2]> {
+/// `counts_distance`. Probes also fail while a member restarts, so they count only if the link `is_down` now.
+fn link_fault(link: &LinkActivity, is_down: bool, counts_distance: bool) -> Option<[String; 2]> {
     let late_share = link.late_probes as f64 / link.probes.max(1) as f64;
-    let (verbs, evidence) = if link.failed_probes >= 3 {
+    let (verbs, evidence) = if is_down && link.failed_probes >= 3 {
         (["is interrupted", "are interrupted"], format!("{} probes got no response", link.failed_probes))
     } else if link.late_probes >= 3 && late_share >= 0.03 {
         (["loses packets", "lose packets"], format!("{} of the probes were late", percent(late_share)))
@@ -186,7 +209,7 @@ fn link_fault(link: &LinkActivity, counts_distance: bool) -> Option<[String; 2]>
 }
 
 /// Finds links that lose packets or are slow. If they have one end in common, that member is the subject.
-pub(super) fn find_bad_links(window: &mut Window<'_>) {
+pub(super) fn find_bad_links(window: &mut Window<'_>, is_newest: bool) {
     let members = window.members();
     // Members that all wait for a CPU at times delay all of their probes alike.
     let is_fast = |link: &LinkActivity| link.probes > 0 && slow_share(link) < 0.1;
@@ -206,7 +229,8 @@ pub(super) fn find_bad_links(window: &mut Window<'_>) {
             let mut ends = [from.name(), link.peer.as_str()];
             ends.sort_unstable();
             if !ends.into_iter().any(delays_probes) && bad.iter().all(|known| known.ends != ends) {
-                bad.extend(link_fault(link, counts_distance).map(|fault| BadLink { ends, fault }));
+                let is_down = is_newest && from.process.disconnected.contains(&link.peer);
+                bad.extend(link_fault(link, is_down, counts_distance).map(|fault| BadLink { ends, fault }));
             }
         }
     }
@@ -265,7 +289,7 @@ pub(super) fn find_general_causes(window: &mut Window<'_>) {
         );
         window.report("cpu", ALL, text, "Check their CPU limits, and the other processes on their machines.");
     } else if leader_changes > 0 {
-        let text = "the leader has changed, and requests waited for the new one.".to_owned();
+        let text = "the leader changed while requests were slow.".to_owned();
         window.report(
             "election",
             ALL,

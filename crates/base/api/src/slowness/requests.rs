@@ -13,7 +13,7 @@ const LIST_BYTES_PER_SECOND: f64 = 2e6;
 const NOTABLE_SHARE: f64 = 0.1;
 
 /// A key is hot from these rates on. Kubernetes writes none of its keys more than a few times per second.
-const HOT_WRITES_PER_SECOND: f64 = 20.0;
+const HOT_WRITES_PER_SECOND: f64 = 15.0;
 const HOT_READS_PER_SECOND: f64 = 500.0;
 
 /// Fewer equal errors in a window are part of ordinary use, such as a read of a revision that was just compacted.
@@ -147,6 +147,7 @@ pub(super) fn find_hot_keys(window: &mut Window<'_>) {
                 client(group)
             );
             window.report("hot-key", &key(group), text, next_step);
+            window.explained.extend(hottest.by.iter().map(Measured::name));
         }
     }
 }
@@ -158,8 +159,8 @@ pub(super) fn find_slow_stages(window: &mut Window<'_>) {
         (
             Reason::Throttled,
             "tenant-limit",
-            "wait for their tenant's write rate, or for space",
-            "Run `cairn tenant list`.",
+            "wait for a limit of their tenant",
+            "Run `cairn tenant list`. Unless the database is nearly full, the limit is the tenant's write rate.",
         ),
         (
             Reason::Applying,
@@ -229,10 +230,11 @@ pub(super) fn find_errors(window: &mut Window<'_>) {
         );
         match &one.by[..] {
             [only] if window.all.len() > 1 => {
-                let next_step = "If the same requests succeed elsewhere, compare with `cairn settings`. Otherwise run `cairn status`.";
+                let next_step =
+                    "Check that client. If the same requests succeed at other members, run `cairn settings`.";
                 window.report("errors", only.name(), text, next_step);
             }
-            _ => window.report("errors", address(group), text, "Run `cairn status`, and check that client."),
+            _ => window.report("errors", address(group), text, "Check that client, and run `cairn status`."),
         }
     }
 }

@@ -78,7 +78,7 @@ impl Model {
     }
 
     fn explain(self) -> SlowResponse {
-        explain([SlowResponse { processes: self.0, ..SlowResponse::default() }], 20)
+        explain([SlowResponse { processes: self.0, ..SlowResponse::default() }], Vec::new(), 20)
     }
 }
 
@@ -119,6 +119,16 @@ const CAUSES: &[Planted] = &[
     ("cpu", None, |model, member| {
         model.probes(member, false, slow_probes);
         slow_syncs(model.window(member));
+    }),
+    // A member that is throttled too much to report.
+    ("cpu", None, |model, member| {
+        model.probes(member, false, |link| (link.late_probes, link.failed_probes) = (3, 2));
+        model.0.remove(member);
+    }),
+    // A slow disk on a machine whose CPUs are short for all members.
+    ("disk", None, |model, member| {
+        slow_syncs(model.window(member));
+        (0..model.0.len()).for_each(|each| model.window(each).cpu_wait = 8.0);
     }),
     ("member-down", None, |model, member| {
         model.probes(member, false, |link| link.failed_probes = 50);
@@ -211,6 +221,20 @@ fn distance_and_a_restart_are_blamed_only_if_requests_were_slow() {
 }
 
 #[test]
+fn a_rolling_restart_blames_no_link_and_a_missing_replica_is_named() {
+    let mut model = Model::new(3, &mut Random::new(1));
+    // Only the member that has restarted first remembers the absence of the second.
+    model.window(0).links[0].failed_probes = 12;
+    let own = SlowResponse { processes: model.0, ..SlowResponse::default() };
+    let response = explain([own], vec!["r1: no response".to_owned()], 20);
+    assert_eq!(blamed(&response), []);
+    assert!(
+        response.summary.starts_with("There is no report from r1. At the others: Nothing"),
+        "{response:?}"
+    );
+}
+
+#[test]
 fn a_short_incident_is_found_in_an_hour_and_listed_after_a_present_one() {
     let mut model = Model::new(3, &mut Random::new(2));
     for process in &mut model.0 {
@@ -221,7 +245,11 @@ fn a_short_incident_is_found_in_an_hour_and_listed_after_a_present_one() {
     model.0[1].windows[20..22].iter_mut().for_each(slow_syncs);
     let past = Model(model.0.clone()).explain();
     assert_eq!((blamed(&past), past.findings[0].ended), (vec![("disk", "m1")], 9_400));
-    assert!(past.summary.starts_with("Until 10 min ago: The disk of member m1 is slow"), "{}", past.summary);
+    assert!(
+        past.summary.starts_with("Last seen 10 min ago: The disk of member m1 is slow"),
+        "{}",
+        past.summary
+    );
     model.probes(0, true, late_probes);
     assert_eq!(blamed(&model.explain()), [("link", "m0"), ("disk", "m1")]);
 }

@@ -75,7 +75,8 @@ impl Surveyor {
         let report = if call.flags.is_set("debug") { settings.report } else { |_: &FailedAttempt<'_>| {} };
         Surveyor {
             timeout: call.timeout(),
-            is_patient: call.flags.is_given("command-timeout"),
+            // `slow` needs the report of the slowest process most.
+            is_patient: call.flags.is_given("command-timeout") || call.name == "slow",
             needs_status: !call.is_for_keys(),
             // A port for gRPC alone refuses a handshake without h2.
             inquiry: settings.tls.speaking(&["http/1.1", "h2", tls::INQUIRY]),

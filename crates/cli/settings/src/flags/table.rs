@@ -225,7 +225,7 @@ pub const FLAGS: &[Flag] = &[
     row(CAIRNS, "replica-max-lag", Duration, "5s", Active,
         "Maximum time that a replica may be disconnected or lag behind. After that, it fails /readyz and rejects writes, linearizable reads and watches that require a leader."),
     row(CAIRNS, "metrics-tenant-names", Bool, "false", Active,
-        "Show the names of tenants in the metrics to every caller. Otherwise a caller who could not list the tenants gets their numbers."),
+        "Show the names of tenants in the metrics to every caller. Otherwise a caller who could not list the tenants gets their checksums."),
     row(CAIRNS, "learner-reads", Bool, "false", Active,
         "While this member is a learner, serve watches, linearizable ranges and logins, which etcd's learners refuse."),
     row(CAIRNS, "compression", Choice(&["none", "zstd"]), "none", Active,

@@ -62,7 +62,8 @@ pub(super) fn of(member: &Member, prefix: &Bytes, limit: usize) -> Result<LocksR
     let mut sessions = 0;
     let revision = member.store().visit_leased(&KeyRange::prefix(prefix), |key, info| {
         if let Some(name) = key.strip_suffix(api::undo::lock_suffix(info.lease).as_bytes())
-            && name.starts_with(prefix)
+            // The prefix may end with the slash after a name, but not within a lease ID.
+            && prefix.len() <= name.len() + 1
             && sessions < MAX_SESSIONS
         {
             sessions += 1;

@@ -21,9 +21,9 @@ pub(crate) async fn slow(
             .await;
     let header = Some(member.header(0));
     if !request.whole_cluster {
-        return Ok(SlowResponse { header, ..explain([own], request.request_limit()) });
+        return Ok(SlowResponse { header, ..explain([own], Vec::new(), request.request_limit()) });
     }
     let Gathered { reports, missing } = cluster::ask_all(member, call, SLOW, &request, own).await;
-    let all = explain(reports.into_iter().map(|(_, report)| report), request.request_limit());
-    Ok(SlowResponse { header, missing, processes: Vec::new(), ..all })
+    let all = explain(reports.into_iter().map(|(_, report)| report), missing, request.request_limit());
+    Ok(SlowResponse { header, processes: Vec::new(), ..all })
 }

@@ -72,13 +72,17 @@ impl Certificates {
         expiring.dedup_by_key(|(holder, _)| &holder.name);
         expiring.sort_by_key(|(_, presented)| presented.expiry);
         let problem = |(holder, presented): (&Holder, &Presented)| {
-            let name = format!("{:?}", holder.name);
+            let name = if holder.name.is_empty() {
+                "without a common name".to_owned()
+            } else {
+                format!("{:?}", holder.name)
+            };
             let host = holder.host.map_or("a Unix socket".to_owned(), |host| host.to_string());
             let when = expiry_in_words(presented.expiry, now)?;
+            // The name is not the problem's subject, which the metrics would show to every caller.
             let problem = Kind::CertificateExpires
-                .with(format!("The client certificate {name}, presented from {host}, {when}."))
+                .with(format!("The certificate {name} of a client at {host} {when}."))
                 .instead("Renew it, and make that client connect again.")
-                .about(format!("client {name}"))
                 .run("cairn clients");
             // The cluster itself is not at risk, and some clients renew short-lived certificates by themselves.
             Some(Problem { severity: Severity::Warning.name().to_owned(), ..problem })
@@ -106,8 +110,7 @@ mod tests {
         (1..=2).for_each(|host| all.connected(&holder(host), (364 + i64::from(host)) * DAY, 0));
         assert_eq!(reported(&mut all, 300), "");
         assert!(
-            reported(&mut all, 350)
-                .contains("\"apiserver\", presented from 10.0.0.1, expires within 16 days")
+            reported(&mut all, 350).contains("\"apiserver\" of a client at 10.0.0.1 expires within 16 days")
         );
         // The first connection stays open.
         all.connected(&holder(1), 700 * DAY, 350 * DAY);

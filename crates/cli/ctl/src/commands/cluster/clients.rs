@@ -38,6 +38,9 @@ pub(super) const COMMAND: Command = Command {
     ..Command::NONE
 };
 
+/// Longer keys lose their middle, since one of them would widen all rows. JSON has up to 256 bytes.
+const KEYS_WIDTH: usize = 80;
+
 async fn clients(mut call: Call) -> Result<(), Failure> {
     let prefix = match &call.args[..] {
         [] => Bytes::new(),
@@ -73,7 +76,9 @@ fn headline(all: &ClientsResponse, prefix: &[u8]) -> String {
     let watches = sheet::count(all.watch_count as usize, "watch", "watches");
     let of_keys = if prefix.is_empty() { String::new() } else { format!(" of {}", sheet::key(prefix)) };
     let cut = match all.connections.len() {
-        shown if (shown as i64) < all.connection_count => format!(" Only {shown} are listed: raise --limit."),
+        shown if (shown as i64) < all.connection_count => {
+            format!(" The list ends after {shown}: raise --limit.")
+        }
         _ => String::new(),
     };
     format!("{connections} with {watches}{of_keys}.{cut}")
@@ -123,11 +128,12 @@ fn note(connection: &ClientConnection, now: i64) -> String {
 
 /// A key, a prefix with a `*`, or the two ends of a range.
 pub(super) fn shown_range(key: &[u8], end: &[u8]) -> String {
-    match (key, end) {
+    let whole = match (key, end) {
         (_, []) => sheet::key(key),
         ([] | [0], [0]) => "*".to_owned(),
         _ if prefix_end(key) == end => sheet::key(key) + "*",
         (_, [0]) => format!("from {}", sheet::key(key)),
         _ => format!("{} to {}", sheet::key(key), sheet::key(end)),
-    }
+    };
+    sheet::shortened(&whole, KEYS_WIDTH).into_owned()
 }

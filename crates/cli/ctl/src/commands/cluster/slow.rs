@@ -1,7 +1,7 @@
 //! `slow`: the slowest recent requests of the cluster, and why they were slow.
 
 use api::activity::{SLOW_REQUEST, shown_duration};
-use api::cairnpb::{SlowRequest, SlowResponse, TimedRequest};
+use api::cairnpb::{Lock, LocksRequest, SlowRequest, SlowResponse, TimedRequest};
 use go::flags::Kind;
 
 use super::clients::shown_range;
@@ -44,6 +44,9 @@ pub(super) const COMMAND: Command = Command {
 /// A stage with a smaller share of a request's time is not shown.
 const SMALLEST_SHARE: f64 = 0.05;
 
+/// The most locks that are named.
+const MAX_LOCKS: usize = 3;
+
 async fn slow(mut call: Call) -> Result<(), Failure> {
     if let Some(word) = call.args.first() {
         return Err(Failure::args(format!("slow accepts only flags, not {word:?}")));
@@ -55,12 +58,14 @@ async fn slow(mut call: Call) -> Result<(), Failure> {
     let Responses { by_name, missing, lacks_member } =
         Responses::of(&cluster, &mut processes, request).await?;
     let responses = by_name.into_iter().map(|(_, response)| response);
-    let all = api::slowness::explain(responses, request.request_limit());
-    let all = SlowResponse { missing, processes: Vec::new(), ..all };
+    let all = api::slowness::explain(responses, missing, request.request_limit());
+    let all = SlowResponse { processes: Vec::new(), ..all };
 
     let is_for_people = matches!(cluster.output.format, Format::Simple | Format::Table);
     if is_for_people {
-        text(&explanation(&all))?;
+        let has_cause = all.findings.iter().any(|finding| finding.ended == 0);
+        let locks = if has_cause { Vec::new() } else { contended_locks(&cluster).await };
+        text(&explanation(&all, locks))?;
     }
     if !is_for_people || !all.requests.is_empty() {
         table(&all.requests).show(&cluster.output, || output::message("cairnpb.SlowResponse", &all))?;
@@ -80,21 +85,41 @@ fn period(call: &Call) -> Result<u32, Failure> {
     }
 }
 
-/// The summary, the findings with their next steps, and the share of slow requests.
-fn explanation(all: &SlowResponse) -> String {
+/// A line for each of the locks with the most waiters. Their clients wait although no request is slow.
+async fn contended_locks(cluster: &Cluster) -> Vec<String> {
+    let mut locks = cluster.ask(LocksRequest::default()).await.unwrap_or_default().locks;
+    // The candidates of an election, which proclaim a value, wait by design.
+    locks.retain(|lock| lock.waiters.len() > 1 && lock.waiters[0].value.is_empty());
+    locks.sort_by_key(|lock| std::cmp::Reverse(lock.waiters.len()));
+    let line = |lock: &Lock| {
+        let waiters = sheet::count(lock.waiters.len() - 1, "client waits", "clients wait");
+        let since = Some(lock.acquired_time).filter(|time| *time > 0);
+        let held = since.map(|time| format!(", which is held for {} s", (moment::now() - time).max(0)));
+        let name = sheet::key(&lock.name);
+        format!(
+            "Also: {waiters} for the lock {name}{}. `cairn locks` names the holder.",
+            held.unwrap_or_default()
+        )
+    };
+    locks.iter().take(MAX_LOCKS).map(line).collect()
+}
+
+/// The summary, the findings with their next steps, the lines about `locks`, and the share of slow requests.
+fn explanation(all: &SlowResponse, locks: Vec<String>) -> String {
     let mut lines = vec![all.summary.clone()];
     for (place, finding) in all.findings.iter().enumerate() {
         // The summary has the text of the first.
         match finding.ended {
             _ if place == 0 => {}
             0 => lines.push(format!("Also: {}", finding.text)),
-            ended => lines.push(format!("Until {}: {}", sheet::time(ended), finding.text)),
+            ended => lines.push(format!("Last seen at {}: {}", sheet::time(ended), finding.text)),
         }
         lines.push(format!("  Next step: {}", finding.next_step));
     }
-    if all.findings.is_empty() {
+    lines.extend(locks);
+    if lines.len() == 1 {
         lines.push(
-            "  If a client still waits or fails, try a longer --since, `cairn locks`, `cairn clients` or `cairn status`."
+            "  If a client still waits or fails, try a longer --since, `cairn clients` or `cairn status`."
                 .to_owned(),
         );
     }
