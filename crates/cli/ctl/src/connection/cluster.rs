@@ -333,7 +333,15 @@ impl Cluster {
         let took = self.link().took;
         // A replica that reports to its source is not frozen, but it can be far away.
         let limit = took + self.surveyor.grace(took) * if replica.is_current { 2 } else { 1 };
+        let settings = &self.surveyor.settings;
+        let has_secret = !settings.password.is_empty() || !settings.token.is_empty();
+        let endpoint = &self.link().endpoint;
+        let uses_tls =
+            endpoint.starts_with("https://") || settings.secure && !endpoint.starts_with("http://");
         let attempts = replica.client_urls.iter().map(|url| async move {
+            if has_secret && uses_tls && url.starts_with("http://") && !settings.endpoints.contains(url) {
+                return Err(format!("not asked, because the login at {url} would lack TLS: to allow that, add it to --endpoints"));
+            }
             let opened = timeout(limit, self.surveyor.open(url, None)).await.map_err(|_| silence(url))?;
             let link = opened.map_err(|failure| failure.message.unwrap_or_default())?;
             match (link.header().cluster_id, link.header().member_id) == (self.id, replica.id) {

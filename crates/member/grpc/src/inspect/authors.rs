@@ -38,7 +38,11 @@ impl<'a> Search<'a> {
         if query.without(&found).is_some() {
             if self.replicas.is_none() {
                 let sources = self.members.iter().filter(|one| !self.failures.contains_key(&one.id));
-                self.replicas = Some(cluster::replicas(self.member, self.call, sources).await);
+                let replicas = cluster::replicas(self.member, self.call, sources).await;
+                // A replica that is gone stays listed for a day, and would delay each call.
+                let silent = replicas.iter().filter(|one| one.is_silent);
+                self.failures.extend(silent.map(|one| (one.id, format!("{}: not reporting", one.name))));
+                self.replicas = Some(replicas);
             }
             self.ask(self.replicas.clone().unwrap_or_default(), query, &mut found).await;
         }

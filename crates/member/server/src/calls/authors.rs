@@ -67,8 +67,9 @@ impl AuthorQuery {
         limit: Duration,
     ) -> Result<BTreeMap<i64, Author>, ReportError> {
         let body = serde_json::to_vec(self).expect("numbers make JSON");
-        let body =
-            process.send(member, super::with_token(client::post(AUTHORS, JSON, body), token), limit).await?;
+        let body = process
+            .send(member, process.with_token(member, client::post(AUTHORS, JSON, body), token), limit)
+            .await?;
         let rows: Vec<Row> =
             serde_json::from_slice(&body).map_err(|error| ReportError::Unexpected(error.to_string()))?;
         let author = |(at, user, address, user_agent)| (at, Author { user, address, user_agent });

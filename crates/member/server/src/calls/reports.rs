@@ -26,6 +26,9 @@ const MEMBER_ID: HeaderName = HeaderName::from_static("x-cairn-member-id");
 /// The body of Cairn's 404, which tells a release without some kind of report from etcd.
 const UNKNOWN_KIND: &str = "unknown kind of report";
 
+/// A replica that runs reports to its source more often than this.
+const LONGEST_SILENCE: Duration = Duration::from_secs(5);
+
 type Reporter = Arc<dyn Fn(&Member, Bytes) -> Option<Vec<u8>> + Send + Sync>;
 
 /// Produces this member's reports, and fetches those of its peers.
@@ -39,6 +42,9 @@ pub struct Process {
     pub id: u64,
     /// Its name, or its ID in hexadecimal if it has never started.
     pub name: String,
+    /// Whether it is a replica that has stopped reporting to its source.
+    pub is_silent: bool,
+    is_replica: bool,
     /// Its peer URLs, or why it cannot be asked.
     urls: Result<Vec<String>, ReportError>,
 }
@@ -106,7 +112,7 @@ impl Reports {
         token: Option<&str>,
         limit: Duration,
     ) -> Result<Bytes, ReportError> {
-        let mut request = super::with_token(client::post(REPORT, PROTOBUF, body), token);
+        let mut request = process.with_token(member, client::post(REPORT, PROTOBUF, body), token);
         request.headers_mut().extend([(CLUSTER_ID, hex(member.cluster_id())), (MEMBER_ID, hex(process.id))]);
         process.send(member, request, limit).await
     }
@@ -125,7 +131,13 @@ impl Process {
     /// An entry of the member list.
     pub fn member(listed: &apply::Member) -> Process {
         let name = if listed.name.is_empty() { format!("{:x}", listed.id) } else { listed.name.clone() };
-        Process { id: listed.id, name, urls: Ok(listed.peer_urls.clone()) }
+        Process {
+            id: listed.id,
+            name,
+            is_silent: false,
+            is_replica: false,
+            urls: Ok(listed.peer_urls.clone()),
+        }
     }
 
     /// A replica of the cluster of `member`. Its loopback URLs count only if the whole cluster is on one machine.
@@ -140,7 +152,18 @@ impl Process {
             urls if urls.is_empty() => Err(ReportError::Loopback),
             urls => Ok(urls),
         };
-        Process { id: replica.id, name: replica.name.clone(), urls }
+        let is_silent = replica.silence > LONGEST_SILENCE.as_secs_f64();
+        Process { id: replica.id, name: replica.name.clone(), is_silent, is_replica: true, urls }
+    }
+
+    /// Adds a client's token to a request between two members. A replica always has a peer's credential, and its port may lack TLS.
+    pub(super) fn with_token(
+        &self,
+        member: &Member,
+        request: Request<Bytes>,
+        token: Option<&str>,
+    ) -> Request<Bytes> {
+        super::with_token(request, token.filter(|_| !self.is_replica && !member.replication.is_replica()))
     }
 
     /// Returns the body of the first successful response. Each URL gets a share of `limit`.
