@@ -332,7 +332,7 @@ async fn the_log_names_authors_from_all_members_and_old_answers_fail() -> Result
     );
     let at = format!("--endpoints {}", cluster.endpoint(asked));
     run(&format!("cairn top --once {at}"))?
-        .fails_with(&format!("leave out the requests to these members: m{frozen}"))?;
+        .fails_with(&format!("leave out the requests to these members or replicas: m{frozen}"))?;
 
     cluster.make_impatient(asked).await?;
     cluster.pause(leader)?;

@@ -100,7 +100,7 @@ mod tests {
     /// `migrate export` all old files. `init` keeps the CAs and the settings, and replaces only what it derives from them.
     const LOSE_NOTHING: &str = "backup get, backup list, backup now, backup retire, backup save, backup verify, check cluster, \
         check linearizability, completion, defrag, dev, diff, du, find, gateway, get, grpc-proxy, hashkv, history, log, man, migrate export, restore, \
-        snapshot restore, snapshot status, status, tenant, top, version, export, ls, watch, init, cert list";
+        snapshot restore, snapshot status, status, tenant, top, version, export, ls, watch, init, cert list, slow, clients, locks, settings";
 
     /// These behave as etcd's tools do.
     const AS_IN_ETCD: [&str; 4] = ["ctl", "util", "put", "del"];

@@ -1,11 +1,10 @@
 //! Reads the records of a long response while it is sent, so that a list of 200 MB occupies no more than one of 2 MB.
 
-use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use admission::{CALL_BYTES, OpenList, Permit, Resource, SMALL};
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::{Stream, stream};
 use mvcc::RecordList;
 use service::flow::{Flow, PART};
 use service::{Sending, TimedWait};
@@ -151,13 +150,8 @@ impl LongResponse {
         match self.short.take() {
             Some((bytes, permit)) => outgoing::whole(bytes, permit),
             None => {
-                let flow = self.flow.clone();
-                flow.record(|details| details.sending = Sending::Begun);
-                let end = stream::poll_fn(move |_| {
-                    flow.record(|details| details.sending = Sending::Complete);
-                    Poll::Ready(None)
-                });
-                outgoing::body(self.into_pieces().chain(end))
+                self.flow.record(|details| details.sending = Sending::Begun);
+                outgoing::body(self.into_pieces())
             }
         }
     }
@@ -166,10 +160,23 @@ impl LongResponse {
     pub(crate) fn into_pieces(self) -> impl Stream<Item = Result<Bytes, Status>> + Send + use<> {
         stream::try_unfold(self, |mut this| async {
             this.unread = None;
-            let piece = this.next().await?;
+            let piece = this.next().await.inspect_err(|_| this.note_end(Sending::Failed))?;
+            // The JSON gateway does not ask for a piece after the last one.
+            if this.read.is_empty() && this.sections.length() == 0 && this.sections.failure.is_none() {
+                this.note_end(Sending::Complete);
+            }
             this.unread = piece.as_ref().and_then(|_| this.flow.wait_for_client());
             Ok(piece.map(|piece| (piece, this)))
         })
+    }
+
+    /// Records how the response has ended, if it is the whole body of its call.
+    fn note_end(&self, end: Sending) {
+        self.flow.record(|details| {
+            if details.sending == Sending::Begun {
+                details.sending = end;
+            }
+        });
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {

@@ -190,6 +190,24 @@ impl CallRecord {
         }
     }
 
+    /// Writes the line of the access log.
+    fn log(&self, details: &CallDetails, end: &CallEnd) {
+        let Some(log) = &self.observers().log else { return };
+        if self.is_wanted(log.level, details, end) {
+            (log.write)(&AccessEntry {
+                took: end.took,
+                user: &details.user,
+                operations: if details.operations.is_empty() { &details.named } else { &details.operations },
+                lease: details.lease,
+                revision: details.revision,
+                request: &details.request,
+                code: code_name(end.code),
+                error: &end.error,
+                ..self.entry()
+            });
+        }
+    }
+
     fn is_wanted(&self, level: AccessLevel, details: &CallDetails, end: &CallEnd) -> bool {
         level == AccessLevel::All
             || matches!(self.caller.method, Method::Snapshot | Method::BackUp)
@@ -299,7 +317,12 @@ impl Observer for CallRecord {
         if self.observers().log.is_some() {
             let status = headers.filter(|_| code != Code::Ok).and_then(Status::from_header_map);
             let error = status.map(|status| status.message().to_owned()).unwrap_or_default();
-            let _ = self.end.set(Box::new(CallEnd { code, error, took }));
+            let end = CallEnd { code, error, took };
+            // A long response keeps this record until its client has read it, which must not delay the line.
+            match details.sending {
+                Sending::AtOnce => _ = self.end.set(Box::new(end)),
+                _ => self.log(&details, &end),
+            }
         }
     }
 
@@ -309,27 +332,19 @@ impl Observer for CallRecord {
 }
 
 impl Drop for CallRecord {
-    /// Counts a call with a long response, and writes the line of the access log.
+    /// Counts a call with a long response, or writes the line of another call.
     fn drop(&mut self) {
         if self.details.get_mut().sending != Sending::AtOnce {
             let details = self.details.lock();
-            let code = if details.sending == Sending::Complete { Code::Ok } else { Code::Cancelled };
+            let code = match details.sending {
+                Sending::AtOnce | Sending::Complete => Code::Ok,
+                Sending::Begun => Code::Cancelled,
+                Sending::Failed => Code::Unknown,
+            };
             self.account(&details, code, None, self.now().saturating_sub(self.began));
         }
-        let (Some(log), Some(end)) = (&self.observers().log, self.end.get()) else { return };
-        let details = self.details.lock();
-        if self.is_wanted(log.level, &details, end) {
-            (log.write)(&AccessEntry {
-                took: end.took,
-                user: &details.user,
-                operations: if details.operations.is_empty() { &details.named } else { &details.operations },
-                lease: details.lease,
-                revision: details.revision,
-                request: &details.request,
-                code: code_name(end.code),
-                error: &end.error,
-                ..self.entry()
-            });
+        if let Some(end) = self.end.get() {
+            self.log(&self.details.lock(), end);
         }
     }
 }

@@ -61,13 +61,16 @@ pub struct OpenConnection {
 struct ConnectionState {
     user: Box<str>,
     user_agent: Box<str>,
-    streams: Vec<(SharedShard, StreamId)>,
+    streams: BTreeMap<StreamKey, SharedShard>,
     /// When it was last found not to read, and for how many seconds it had not.
     unread: Option<(Duration, u32)>,
 }
 
+/// The address of a stream's shard, and its ID there.
+type StreamKey = (usize, StreamId);
+
 /// Lists a watch stream with its connection, until this is dropped.
-pub struct WatchRegistration(Arc<OpenConnection>, (SharedShard, StreamId));
+pub struct WatchRegistration(Arc<OpenConnection>, StreamKey);
 
 impl Clients {
     /// Lists a new connection. `certificate` has the common name and the expiry of the client's certificate.
@@ -137,8 +140,10 @@ impl OpenConnection {
 
     /// Lists a watch stream with this connection.
     pub fn add_stream(self: &Arc<Self>, stream: &WatchStream) -> WatchRegistration {
-        self.state.lock().streams.push(stream.location());
-        WatchRegistration(Arc::clone(self), stream.location())
+        let (shard, id) = stream.location();
+        let key = (Arc::as_ptr(&shard).addr(), id);
+        self.state.lock().streams.insert(key, shard);
+        WatchRegistration(Arc::clone(self), key)
     }
 
     /// Describes the connection with its watches of keys in `range`, of which it lists the `limit` furthest behind. It stops
@@ -164,7 +169,7 @@ impl OpenConnection {
 
         let mut found = FoundWatches { limit, count: 0, furthest: Vec::new(), cutoff: None };
         let mut visited = 0;
-        for (shard, stream) in streams {
+        for ((_, stream), shard) in streams {
             let mut next = Some(i64::MIN);
             while let Some(from) = next.filter(|_| visited < most_visited) {
                 next = shard.lock().hub(|hub| {
@@ -249,11 +254,6 @@ impl Drop for OpenConnection {
 
 impl Drop for WatchRegistration {
     fn drop(&mut self) {
-        let WatchRegistration(connection, (own_shard, own_id)) = self;
-        let streams = &mut connection.state.lock().streams;
-        if let Some(at) = streams.iter().position(|(shard, id)| id == own_id && Arc::ptr_eq(shard, own_shard))
-        {
-            streams.swap_remove(at);
-        }
+        self.0.state.lock().streams.remove(&self.1);
     }
 }

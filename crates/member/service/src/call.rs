@@ -122,6 +122,8 @@ pub enum Sending {
     Begun,
     /// No piece is left.
     Complete,
+    /// A piece could not be read.
+    Failed,
 }
 
 impl Call {

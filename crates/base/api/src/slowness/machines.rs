@@ -268,7 +268,9 @@ pub(super) fn find_general_causes(window: &mut Window<'_>) {
     let leader_changes = members.iter().map(|one| one.activity.leader_changes).max().unwrap_or(0);
     let slow_replica = window.all.iter().copied().find(|one| {
         let longest_stage = one.activity.stages.unwrap_or_default().ranked()[0].0;
-        one.process.is_replica && one.is_slow() && longest_stage == "quorum"
+        // The requests of a replica have a longer way in any case, so noise makes some of them slow first.
+        let are_most_slow = 2 * one.activity.slow_requests > one.activity.requests;
+        one.process.is_replica && one.is_slow() && are_most_slow && longest_stage == "quorum"
     });
     if let Some(one) = busiest.filter(|one| is_busy(one) && !is_starved(one)) {
         let heaviest = one.activity.groups_of(Reason::Sample).next().and_then(|group| group.client.as_ref());

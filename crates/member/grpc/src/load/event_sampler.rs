@@ -5,8 +5,11 @@
 
 use std::cell::Cell;
 
-/// After so many samples, each further one stands for twice as many events.
-const SAMPLES_PER_WEIGHT: u32 = 512;
+/// The first so many events of a slice are all counted.
+const EXACT_EVENTS: u32 = 64;
+
+/// After so many further samples, the mean distance between two samples has grown by one event.
+const SAMPLES_PER_STEP: u32 = 8;
 
 #[derive(Clone, Copy)]
 struct Sampler {
@@ -14,11 +17,13 @@ struct Sampler {
     slice: usize,
     /// The events before the next sample.
     gap: usize,
+    /// The events that the next sample stands for: itself, and those since the last sample.
+    weight: u64,
     samples: u32,
 }
 
 thread_local! {
-    static SAMPLER: Cell<Sampler> = const { Cell::new(Sampler { slice: 0, gap: 0, samples: 0 }) };
+    static SAMPLER: Cell<Sampler> = const { Cell::new(Sampler { slice: 0, gap: 0, weight: 1, samples: 0 }) };
 }
 
 /// Calls `count` for each sample among the next `events` events of this thread. It gets the number of events that are skipped before
@@ -27,23 +32,21 @@ thread_local! {
 pub(super) fn sample(slice: usize, mut events: usize, mut count: impl FnMut(usize, u64)) {
     let mut sampler = SAMPLER.get();
     if sampler.slice != slice {
-        sampler = Sampler { slice, gap: 0, samples: 0 };
+        sampler = Sampler { slice, gap: 0, weight: 1, samples: 0 };
     }
     while sampler.gap < events {
-        count(sampler.gap, weight(sampler.samples));
+        count(sampler.gap, sampler.weight);
         events -= sampler.gap + 1;
         sampler.samples += 1;
         // The gaps vary, so that they do not fall in step with a cycle of keys.
         let random =
             u64::from(sampler.samples.wrapping_mul(0x9e37_79b9).rotate_left(13).wrapping_mul(0x85eb_ca6b));
-        sampler.gap = ((random * (2 * weight(sampler.samples) - 1)) >> 32) as usize;
+        let mean_gap = u64::from(sampler.samples.saturating_sub(EXACT_EVENTS) / SAMPLES_PER_STEP);
+        sampler.weight = 1 + ((random * (2 * mean_gap + 1)) >> 32);
+        sampler.gap = sampler.weight as usize - 1;
     }
     sampler.gap -= events;
     SAMPLER.set(sampler);
-}
-
-fn weight(samples: u32) -> u64 {
-    1 << (samples / SAMPLES_PER_WEIGHT).min(20)
 }
 
 #[cfg(test)]
@@ -66,12 +69,13 @@ mod tests {
 
     #[test]
     fn few_events_are_counted_exactly_and_many_within_a_quarter() {
-        for (slice, (keys, batch)) in (1..).zip([(1, 1), (2, 1), (4, 1), (2, 100), (5, 20)]) {
+        for (slice, (keys, batch)) in (1..).zip([(1, 1), (2, 1), (4, 1), (2, 10), (5, 20)]) {
             let (counts, samples) = estimates(2 * slice, 1_000_000, keys, batch);
             let exact = 1_000_000 / keys as u64;
             assert!(counts.iter().all(|count| count.abs_diff(exact) < exact / 4), "{counts:?}");
+            assert!(counts.iter().sum::<u64>() > 998_000, "{counts:?}");
             assert!(samples < 6_000, "{samples} samples");
-            assert_eq!(estimates(2 * slice + 1, 500, keys, batch).0, vec![500 / keys as u64; keys]);
+            assert_eq!(estimates(2 * slice + 1, 60, keys, batch).0, vec![60 / keys as u64; keys]);
         }
     }
 }

@@ -63,8 +63,10 @@ async fn slow(mut call: Call) -> Result<(), Failure> {
 
     let is_for_people = matches!(cluster.output.format, Format::Simple | Format::Table);
     if is_for_people {
-        let has_cause = all.findings.iter().any(|finding| finding.ended == 0);
-        let locks = if has_cause { Vec::new() } else { contended_locks(&cluster).await };
+        // The listing of locks would wait for a leader, and for silent processes.
+        let is_whole =
+            all.missing.is_empty() && all.findings.iter().all(|finding| finding.cause != "no-leader");
+        let locks = if is_whole { contended_locks(&cluster).await } else { Vec::new() };
         text(&explanation(&all, locks))?;
     }
     if !is_for_people || !all.requests.is_empty() {

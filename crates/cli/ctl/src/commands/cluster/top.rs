@@ -110,7 +110,10 @@ impl Merged {
 
     fn shortfall(&self) -> Option<String> {
         (!self.missing.is_empty()).then(|| {
-            format!("the figures leave out the requests to these members: {}", self.missing.join(", "))
+            format!(
+                "the figures leave out the requests to these members or replicas: {}",
+                self.missing.join(", ")
+            )
         })
     }
 
