@@ -14,8 +14,9 @@ fn plan() -> Plan {
     Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) }
 }
 
+/// The cause that is named depends on the load of the machine, so the suite `diagnosis` checks that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_far_member_is_named_with_the_requests_that_waited_for_its_quorum() -> Result<()> {
+async fn the_writes_of_a_far_member_are_listed_as_waiting_for_the_quorum() -> Result<()> {
     let mut cluster = Cluster::start(plan().links()).await?;
     cluster.make_leader(0).await?;
     for near in [0, 1] {
@@ -23,12 +24,11 @@ async fn a_far_member_is_named_with_the_requests_that_waited_for_its_quorum() ->
     }
     let mut client = cluster.client(&[2]).await?;
     let line = format!("cairn slow --limit 100 --endpoints {}", cluster.endpoint(0));
-    retry("the links of m2 are named", async || {
+    retry("a write of m2 is listed", async || {
         for _ in 0..10 {
             put(&mut client, "/far/key".to_owned(), "hunter2").await?;
         }
         let page = run(&line)?.ok()?;
-        ensure!(page.contains("he links of member m2 to the other members are slow"), "{page}");
         let is_far_put =
             |row: &str| ["quorum", " m2 ", " Put ", " /far/key "].iter().all(|part| row.contains(part));
         ensure!(page.lines().any(is_far_put) && !page.contains("hunter2"), "{page}");

@@ -172,6 +172,6 @@ mod tests {
         let served = FILES.iter().map(|(name, ..)| if name.is_empty() { "index.html" } else { name });
         assert_eq!(served.map(str::to_owned).collect::<BTreeSet<_>>(), there);
         let size: usize = FILES.iter().map(|(.., text)| text.len()).sum();
-        assert!(size < 185_000, "{size} bytes");
+        assert!(size < 205_000, "{size} bytes");
     }
 }

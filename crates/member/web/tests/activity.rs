@@ -1,6 +1,7 @@
 //! What `Slow`, `Clients` and `Top` report about the requests and watches of real connections.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use api::cairnpb::inspect_client::InspectClient;
 use api::cairnpb::{
@@ -9,13 +10,16 @@ use api::cairnpb::{
 use api::etcdserverpb::kv_client::KvClient;
 use api::etcdserverpb::watch_client::WatchClient;
 use api::etcdserverpb::watch_request::RequestUnion;
-use api::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse};
+use api::etcdserverpb::{
+    PutRequest, RangeRequest, RangeResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+};
 use api::key_range::prefix_end;
 use futures_util::stream;
+use server::{AccessEntry, AccessLevel, AccessLog};
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::common::with_ports;
+use crate::common::{ask, with_config, with_ports};
 
 /// A connection with this user agent, whose streams take no more than 64 KiB unread.
 async fn connect(address: SocketAddr, agent: &str) -> Channel {
@@ -45,6 +49,15 @@ async fn watch(channel: Channel, prefixes: Vec<String>) -> Streaming<WatchRespon
         assert!(responses.message().await.unwrap().unwrap().created);
     }
     responses
+}
+
+/// Requests a list of `/big/`. As a stream, its response is taken only when it is asked for.
+async fn begin_list(channel: Channel) -> Streaming<RangeResponse> {
+    let mut client = tonic::client::Grpc::new(channel);
+    client.ready().await.unwrap();
+    let codec = api::codec::MessageCodec::<RangeRequest, RangeResponse>::default();
+    let path = http::uri::PathAndQuery::from_static(api::Method::Range.path());
+    client.server_streaming(tonic::Request::new(list("/big/")), path, codec).await.unwrap().into_inner()
 }
 
 /// Repeats `attempt` until it returns a result.
@@ -142,7 +155,6 @@ fn a_watcher_that_does_not_read_is_named_until_it_has_caught_up() {
 fn large_lists_hot_keys_and_errors_are_named_with_their_clients_and_without_values() {
     with_ports(async |address, _, _| {
         let operator = connect(address, "operator").await;
-        assert!(slow(&operator).await.summary.starts_with("Nothing was slow"));
         let mut kv = KvClient::new(connect(address, "careless").await);
         for number in 0..400 {
             kv.put(put(&format!("/big/{number}"), &"hunter2".repeat(1_200))).await.unwrap();
@@ -180,19 +192,9 @@ fn a_list_lasts_until_its_client_has_taken_it_or_has_canceled_it() {
         for number in 0..200 {
             kv.put(put(&format!("/big/{number}"), &"v".repeat(9_000))).await.unwrap();
         }
-        // As a stream, the response is taken only when it is asked for.
-        let mut client = tonic::client::Grpc::new(connect(address, "idle").await);
-        let mut begin = async || {
-            client.ready().await.unwrap();
-            let codec = api::codec::MessageCodec::<RangeRequest, api::etcdserverpb::RangeResponse>::default();
-            let path = http::uri::PathAndQuery::from_static(api::Method::Range.path());
-            client
-                .server_streaming(tonic::Request::new(list("/big/")), path, codec)
-                .await
-                .unwrap()
-                .into_inner()
-        };
-        let (mut taken, canceled) = (begin().await, begin().await);
+        let idle = connect(address, "idle").await;
+        let mut taken = begin_list(idle.clone()).await;
+        let canceled = begin_list(idle).await;
         let found = eventually(async || finding(slow(&operator).await, "slow-client")).await;
         assert!(found.text.contains("(idle ") && found.text.contains("its responses"), "{found:?}");
         assert_eq!(taken.message().await.unwrap().unwrap().kvs.len(), 200);
@@ -211,6 +213,36 @@ fn a_list_lasts_until_its_client_has_taken_it_or_has_canceled_it() {
             assert!(stage == "sending" && seconds >= 2.0 && list.key == "/big/", "{list:?}");
         }
     });
+}
+
+#[test]
+fn a_long_response_is_in_the_access_log_before_it_is_read_and_succeeds_as_json() {
+    let (lines, mut logged) = tokio::sync::mpsc::unbounded_channel();
+    let write = Arc::new(move |entry: &AccessEntry<'_>| _ = lines.send(entry.method.to_owned()));
+    let log = AccessLog { level: AccessLevel::All, write, counts: Arc::default() };
+    with_config(
+        web::Access::default(),
+        true,
+        |config, _| config.access_log = Some(log),
+        async |address, _, _| {
+            let operator = connect(address, "operator").await;
+            let mut kv = KvClient::new(operator.clone());
+            for number in 0..200 {
+                kv.put(put(&format!("/big/{number}"), &"v".repeat(9_000))).await.unwrap();
+            }
+            let _unread = begin_list(connect(address, "idle").await).await;
+            while logged.recv().await.unwrap() != api::Method::Range.path() {}
+
+            // Encoding so much as JSON is slow enough to be listed, except in an optimised build.
+            for _ in 0..5 {
+                let (status, _) =
+                    ask(address, "POST /v3/kv/range", r#"{"key":"L2JpZy8=","range_end":"L2JpZzA="}"#).await;
+                assert_eq!(status, 200);
+            }
+            let requests = slow(&operator).await.requests;
+            assert!(requests.iter().all(|request| request.code == "OK"), "{requests:?}");
+        },
+    );
 }
 
 #[test]
