@@ -23,6 +23,8 @@ READS = [
     "top --once",
     "slow --since=1h",
     "clients",
+    "locks",
+    "settings",
     "ls /past/ --long",
     "du",
     "du --largest",
