@@ -189,7 +189,7 @@ CHAOS = {
 STORMS = {"CAIRN_TEST_REQUESTS_TURNS": "20", "CAIRN_TEST_REQUESTS_SEED": "$SOAK_SEED"}
 # The other modules are about a lone member's directory, name or version, or about its connections alone.
 OF_CLUSTERS = ["bad_input::", "expiry::", "extremes::", "forgers::", "kill::", "quota::", "settings::", "shutdown::"]
-WITH_LAST_RELEASE = ["upgrade::", "two_releases", "released_backups::"]
+WITH_LAST_RELEASE = ["processes_of_the_last_release", "upgrade::", "two_releases", "released_backups::"]
 # The main job of a cluster: under faults, with etcdctl, beside etcd, and on the data of a release.
 MAIN_JOB = ["failover::", "partitions::", "processes::", "reads::", "watches::", "etcdctl::"]
 MAIN_JOB += ["both_systems_bootstrap", "a_killed_etcd", "replicas::directories_of", "terminal::"]
@@ -267,7 +267,7 @@ SUITES = {
     "diagnosis": Suite(["etcd", "kubernetes"], long=[
         Step('tests/launch diagnosis --seed "$SOAK_SEED" --logs "$LOGS/diagnosis"', 9, ALONE, variables=IN_MEMORY,
              gate=f"{SERVER} crates/cli/ctl/ tests/suites/diagnosis/"),
-        Step("tests/launch many-clients", 0.5, ALONE),
+        Step("tests/launch many-clients", 0.5, ALONE, "many-clients"),
     ]),
     "documentation": Suite(long=[
         Step("cargo doc --workspace --no-deps --locked --quiet --lib --bins --example map", 4, 2,
