@@ -196,6 +196,19 @@ impl WatchFrames {
         }
     }
 
+    /// Notes the events of a response for `cairn top`.
+    fn note_events(&mut self, frame: &Frame) {
+        if frame.events() > 0 {
+            self.uncounted.events += frame.events() as u64;
+            self.uncounted.bytes += frame.encoded_len() as u64;
+            self.record.count_keys(frame, self.folder.only().is_some());
+        }
+        // A stream that is always busy would otherwise never be counted.
+        if self.uncounted.events >= EVENTS_PER_COUNT {
+            self.count();
+        }
+    }
+
     /// Counts the events that were sent since the last time.
     fn count(&mut self) {
         let counts = std::mem::take(&mut self.uncounted);
@@ -276,20 +289,14 @@ impl WatchFrames {
             _ => None,
         };
         self.measure_last(frame);
+        if let Poll::Ready(Some(frame)) = &next {
+            self.note_events(frame);
+        }
         match next {
             Poll::Ready(Some(frame)) => {
                 failpoints::hit("beforeSendWatchResponse");
                 self.messages.sent.inc();
                 self.member.metrics().events.inc_by(frame.events() as u64);
-                if frame.events() > 0 {
-                    self.uncounted.events += frame.events() as u64;
-                    self.uncounted.bytes += frame.encoded_len() as u64;
-                    self.record.count_keys(&frame, self.folder.only().is_some());
-                }
-                // A stream that is always busy would otherwise never be counted.
-                if self.uncounted.events >= EVENTS_PER_COUNT {
-                    self.count();
-                }
                 self.handled += 1;
                 Poll::Ready(Ok(Next::Frame(frame)))
             }

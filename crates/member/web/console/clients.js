@@ -81,7 +81,14 @@ function watched({ watches = [], watch_count = '0' }) {
 const listed = (connections) =>
   table(
     'Connections',
-    [['Client'], ['At', 'word wide'], ['Watches', 'name'], ['State'], ['Requests', 'number wide'], ['Age', 'number wide']],
+    [
+      ['Client'],
+      ['At', 'word wide'],
+      ['Watches', 'name'],
+      ['State'],
+      ['Requests', 'number wide'],
+      ['Age', 'number wide'],
+    ],
     connections.map((connection) => [
       requester(connection.client),
       visible(connection.process),

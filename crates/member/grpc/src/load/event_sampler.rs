@@ -9,7 +9,7 @@ use std::cell::Cell;
 const EXACT_EVENTS: u32 = 64;
 
 /// After so many further samples, the mean distance between two samples has grown by one event.
-const SAMPLES_PER_STEP: u32 = 8;
+const SAMPLES_PER_STEP: u32 = 4;
 
 #[derive(Clone, Copy)]
 struct Sampler {
