@@ -21,7 +21,7 @@ const OF_MEMBERS: [&str; 8] = [
     "watch-progress-notify-interval",
 ];
 
-/// Those of one process's settings that clients can notice, each as `name=value`.
+/// The settings of one process that clients can notice, each as `name=value`.
 pub fn noticed_by_clients(settings: &[Setting], is_replica: bool) -> Vec<String> {
     let is_noticed = |name: &str| OF_ALL.contains(&name) || !is_replica && OF_MEMBERS.contains(&name);
     let noticed = settings.iter().filter(|setting| is_noticed(&setting.name));

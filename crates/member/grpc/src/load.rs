@@ -74,7 +74,7 @@ pub(crate) struct Counts {
     pub(crate) bytes: u64,
     /// The reads, writes and lists of calls that have failed.
     pub(crate) failures: u32,
-    /// Those of calls that are timed, with the sum of their times and the longest one, in microseconds.
+    /// The operations of timed calls, with the sum of their times and the longest one, in microseconds.
     pub(crate) timed: u32,
     pub(crate) micros: u64,
     pub(crate) slowest: u64,

@@ -42,7 +42,7 @@ pub(crate) struct EndedCall<'a> {
     pub(crate) began: Duration,
     pub(crate) took: Duration,
     pub(crate) code: Code,
-    /// Those of the response, which have the text of an error.
+    /// The headers of the response, which have the text of an error.
     pub(crate) headers: Option<&'a HeaderMap>,
 }
 
