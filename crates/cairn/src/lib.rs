@@ -54,7 +54,7 @@ pub fn main() -> ExitCode {
     config::image::places::enter_working_dir();
     offline::temporary::choose();
     // Keys, values and directories need not be UTF-8.
-    let words = Vec::from_iter(std::env::args_os().map(|word| go::text::of(word.as_bytes())));
+    let words = Vec::from_iter(std::env::args_os().map(|word| go_compat::text::of(word.as_bytes())));
     let Invocation { line, action } = Invocation::read(&words, Path::is_dir);
     if is_etcds(&line, &action) {
         tty::pass_bytes();
@@ -84,7 +84,7 @@ fn start(line: &Line) -> ExitCode {
         let name = name.to_string_lossy().into_owned();
         // Secrets keep the form that they have in 0.7.0.
         let value = if name.ends_with("_DIR") {
-            go::text::of(value.as_bytes())
+            go_compat::text::of(value.as_bytes())
         } else {
             value.to_string_lossy().into()
         };

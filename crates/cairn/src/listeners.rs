@@ -215,7 +215,7 @@ fn bind(
 fn listen(config: &Config, url: &Url, acceptor: Acceptor) -> Result<Listener, String> {
     if let Scheme::Unix | Scheme::Unixs = url.scheme {
         return Listener::unix(Path::new(&url.host), acceptor)
-            .map_err(|error| format!("listen unix {}: bind: {}", url.host, go::system_words(&error)));
+            .map_err(|error| format!("listen unix {}: bind: {}", url.host, go_compat::system_words(&error)));
     }
     // `Config::new` has checked that the URL has an address.
     let address = url.socket_addr().ok_or_else(|| format!("cannot listen at {url}"))?;
@@ -231,10 +231,10 @@ fn listen(config: &Config, url: &Url, acceptor: Acceptor) -> Result<Listener, St
         .flatten()
         .filter_map(Url::socket_addr)
         .any(|other| other.is_ipv6() && !other.ip().is_unspecified() && other.port() == address.port());
-    let bind = if is_apart { ports::bind_to } else { ports::bind };
+    let bind = if is_apart { transport::bind_to } else { transport::bind };
     bind(address, config.socket_reuse_address, config.socket_reuse_port)
         .map(|listener| Listener::tcp(listener, acceptor))
-        .map_err(|error| format!("listen tcp {address}: bind: {}", go::system_words(&error)))
+        .map_err(|error| format!("listen tcp {address}: bind: {}", go_compat::system_words(&error)))
 }
 
 /// The client URLs for the log: the kind of traffic, the URL, and whether it uses TLS.

@@ -63,12 +63,12 @@ fn open(options: &Options, format: Format) -> Result<Vec<Box<dyn Write + Send>>,
             "stdout" => Ok(Box::new(tty::stdout())),
             JOURNAL => match Journal::open() {
                 Ok(journal) => Ok(Box::new(journal)),
-                Err(error) => Err(format!("can't find journal ({})", go::system_words(&error))),
+                Err(error) => Err(format!("can't find journal ({})", go_compat::system_words(&error))),
             },
             path => match open_file(options, Path::new(path)) {
                 Ok(file) => Ok(file),
                 Err(error) => {
-                    let message = go::system_words(&error);
+                    let message = go_compat::system_words(&error);
                     Err(format!("couldn't open sink {path:?}: open {path}: {message}"))
                 }
             },

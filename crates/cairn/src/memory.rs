@@ -49,7 +49,7 @@ pub(crate) fn lock() -> Result<(), String> {
         Errno::INVAL => {
             "the kernel does not support MCL_ONFAULT; use Linux 4.4 or later, or remove the flag".to_owned()
         }
-        error => go::system_words(&error.into()),
+        error => go_compat::system_words(&error.into()),
     };
     Err(format!("cannot lock memory (--memory-mlock): {why}"))
 }

@@ -9,7 +9,7 @@ pub(crate) fn print(text: &str) -> ExitCode {
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
         // The reader has seen enough, as in `cairn man | head`.
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-            eprintln!("Error: write standard output: {}", go::system_words(&error));
+            eprintln!("Error: write standard output: {}", go_compat::system_words(&error));
             ExitCode::FAILURE
         }
         _ => ExitCode::SUCCESS,

@@ -4,7 +4,8 @@
 use std::path::{Path, PathBuf};
 
 /// What is not part of the program, or prints only for tests.
-const EXEMPT: [&str; 5] = ["base/tty", "base/failpoints", "checker/rig", "cairn/build.rs", "testing"];
+const EXEMPT: [&str; 5] =
+    ["base/tty", "base/failpoints", "checker/process-harness", "cairn/build.rs", "testing"];
 
 fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
     for path in folder.read_dir().unwrap().map(|entry| entry.unwrap().path()) {

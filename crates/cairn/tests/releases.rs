@@ -445,7 +445,7 @@ fn candidates(kind: &str, release: &Release) -> Vec<Vec<String>> {
         }
         _ => {
             let forms = |(name, value): &(String, String)| {
-                let nanos = go::duration::parse(value).map(|nanos| format!("{name} {nanos}"));
+                let nanos = go_compat::duration::parse(value).map(|nanos| format!("{name} {nanos}"));
                 let plain = serde_json::from_str::<Value>(value).map(|value| format!("{name} {value}"));
                 let text = format!("{name} {}", json!(value));
                 plain.into_iter().chain([text]).chain(nanos).collect()

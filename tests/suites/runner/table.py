@@ -99,7 +99,7 @@ PRODUCT = "Cargo. .cargo/ proto/ crates/"
 STATE = "Cargo. .cargo/ proto/ crates/raft/ crates/base/ crates/disk/ crates/state/ crates/testing/testkit/"
 MEMBER = f"{STATE} crates/member/ crates/net/"
 SERVER = f"{MEMBER} crates/cairn/ crates/cli/settings/"
-AGED = f"{STATE} crates/member/duties/ crates/testing/aging/"
+AGED = f"{STATE} crates/member/controllers/ crates/testing/aging/"
 # Other versions of etcd that people move from.
 OTHER_ETCDS = ["3.6.17", "3.8.0-alpha.0"]
 # The oldest and the newest release of each series beside the reference, and clusters that began before those.
@@ -373,7 +373,7 @@ SUITES = {
         Step("scripts/test/sick-member", 8, LIGHT, "states", IN_MEMORY, ["strace"], gate=f"{SERVER} tests/suites/common/"),
         Step(f"scripts/test/sick-member {KUBERNETES}", 5, LIGHT, "kubernetes", IN_MEMORY, ["kubernetes"],
              gate=f"{SERVER} tests/suites/common/"),
-    ], paths="crates/member/grpc/src/leader.rs crates/net/ports/src/early.rs crates/net/tls/src/early.rs"),
+    ], paths="crates/member/grpc/src/leader.rs crates/net/transport/src/early.rs crates/net/tls/src/early.rs"),
     "simulate": Suite(long=[
         # Six of its minutes compile the simulator.
         Step('scripts/test/simulate 300 1000000 "$SOAK_SEED"', 11, 2, "clusters", release=True),

@@ -26,7 +26,8 @@ impl TryFrom<String> for MemoryLimit {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        match (text.trim(), go::size::parse(text.trim()).and_then(|bytes| usize::try_from(bytes).ok())) {
+        match (text.trim(), go_compat::size::parse(text.trim()).and_then(|bytes| usize::try_from(bytes).ok()))
+        {
             ("auto", _) => Ok(MemoryLimit::Auto),
             ("off", _) => Ok(MemoryLimit::Off),
             (_, Some(bytes)) if bytes >= SMALLEST => Ok(MemoryLimit::Bytes(bytes)),

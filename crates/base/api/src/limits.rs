@@ -25,12 +25,12 @@
 //! | what | bound | kept by |
 //! |---|---|---|
 //! | open connections | the limit of open files less 150, which the log, the store and peers keep | `tls/connection_limit.rs` |
-//! | the first bytes of a connection, the head of a request over HTTP/1.1 | 10 s; idle time between requests does not count | `ports/head_timeout.rs` |
-//! | metadata of a request | 16 MiB | `ports/http_limits.rs` |
+//! | the first bytes of a connection, the head of a request over HTTP/1.1 | 10 s; idle time between requests does not count | `transport/head_timeout.rs` |
+//! | metadata of a request | 16 MiB | `transport/http_limits.rs` |
 //! | the answer to a transaction | [`TXN_ANSWER_BYTES`] | `apply/lists.rs` |
 //! | streams of a connection | `--max-concurrent-streams`; each open one costs some 6 KiB | hyper, `grpc/codec.rs` |
 //! | long requests and responses, steps through history, requests that wait | the memory budget, and 128 KiB a connection | `admission`, `service/flow.rs` |
-//! | what a client has sent and is not taken up yet | 64 to 256 KiB a stream, 64 MiB a connection; frames below 256 bytes that cannot be joined with others count as so many | `ports/http_limits.rs`, `ports/join_frames.rs`, h2 |
+//! | what a client has sent and is not taken up yet | 64 to 256 KiB a stream, 64 MiB a connection; frames below 256 bytes that cannot be joined with others count as so many | `transport/http_limits.rs`, `transport/join_frames.rs`, h2 |
 //! | a JSON value, and a message on a WebSocket | twice a client's message | `web/json/split.rs`, `web/json/socket.rs` |
 //! | events that clients of a proxy have not taken yet; answers that it keeps | 1 MiB a watch, 128 MiB in all; 2,048 and 64 MiB | `proxy/watch/feed.rs`, `proxy/cache.rs` |
 //! | a message that a peer posts; all that peers are posting | 64 MiB; 128 MiB | `peer/serve.rs`, `peer/budget.rs` |

@@ -118,7 +118,7 @@ fn action(word: &str, value: Option<(&str, bool)>) -> Option<Action> {
         "panic" => Action::Panic(text),
         "return" => Action::Return(text.unwrap_or_default()),
         "sleep" => Action::Sleep(match value? {
-            (text, true) => Duration::from_nanos(u64::try_from(go::duration::parse(text).ok()?).ok()?),
+            (text, true) => Duration::from_nanos(u64::try_from(go_compat::duration::parse(text).ok()?).ok()?),
             (millis, false) => Duration::from_millis(millis.parse().ok()?),
         }),
         _ => return None,

@@ -163,7 +163,7 @@ impl Object {
                 out.push(b'"');
             }
             (Type::Text, Wire::Delimited(bytes)) => match str::from_utf8(bytes).map_err(|_| Malformed)? {
-                text if is_go => out.extend_from_slice(go::json_string(text).as_bytes()),
+                text if is_go => out.extend_from_slice(go_compat::json_string(text).as_bytes()),
                 text => drop(serde_json::to_writer(out, text)),
             },
             (Type::Uint64 | Type::Fixed64, Wire::Number(id))

@@ -64,7 +64,7 @@ fn in_go(value: &Value, hex: bool) -> String {
         Value::U32(value) => value.to_string(),
         Value::U64(value) => value.to_string(),
         Value::F64(value) => value.to_string(),
-        Value::String(value) => go::json_string(value),
+        Value::String(value) => go_compat::json_string(value),
         Value::Bytes(value) => format!("\"{}\"", STANDARD.encode(value)),
         Value::List(values) => {
             format!("[{}]", Vec::from_iter(values.iter().map(|one| in_go(one, hex))).join(","))

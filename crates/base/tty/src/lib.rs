@@ -18,11 +18,11 @@ pub use stream::{Stream, pass_bytes, stderr, stdout};
 /// Escapes invalid UTF-8, and the characters that a terminal acts on, except for line feeds and tabs.
 pub fn printable(bytes: &[u8]) -> String {
     if let Ok(text) = str::from_utf8(bytes)
-        && go::text::is_printable_ascii(bytes)
+        && go_compat::text::is_printable_ascii(bytes)
     {
         return text.to_owned();
     }
-    let escaped = |bytes: &[u8]| go::quote(bytes).trim_matches('"').to_owned();
+    let escaped = |bytes: &[u8]| go_compat::quote(bytes).trim_matches('"').to_owned();
     let mut text = String::new();
     for chunk in bytes.utf8_chunks() {
         for letter in chunk.valid().chars() {
@@ -38,7 +38,7 @@ pub fn printable(bytes: &[u8]) -> String {
 
 /// As [`printable`], for text that must stay within one line or cell.
 pub fn one_line(text: &str) -> String {
-    if go::text::is_printable_ascii(text.as_bytes()) {
+    if go_compat::text::is_printable_ascii(text.as_bytes()) {
         return text.to_owned();
     }
     printable(text.as_bytes()).replace('\n', "\\n").replace('\t', "\\t")

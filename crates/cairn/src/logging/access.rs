@@ -66,8 +66,9 @@ pub(crate) fn open(output: &str, level: AccessLevel) -> Result<Option<AccessLog>
         return Ok(None);
     }
     let counts = Arc::new(AccessCounts::default());
-    let target = Target::open(output)
-        .map_err(|error| format!("couldn't open --access-log {output:?}: {}", go::system_words(&error)))?;
+    let target = Target::open(output).map_err(|error| {
+        format!("couldn't open --access-log {output:?}: {}", go_compat::system_words(&error))
+    })?;
     let loss = Arc::new(Loss { counts: Arc::clone(&counts), told: AtomicU64::new(0), began: Instant::now() });
     let writer = Writer { target, loss: Arc::clone(&loss) };
     let queue = Queue::start(vec![Box::new(writer)], QUEUE_BYTES, |_| String::new());
@@ -198,7 +199,7 @@ fn line(entry: &AccessEntry<'_>, operations: &[KeyOperation], now: SystemTime) -
     line.text("user-agent", entry.user_agent);
     line.text("common-name", entry.common_name);
     line.text("user", entry.user);
-    line.text("duration", &go::show_duration(entry.took));
+    line.text("duration", &go_compat::show_duration(entry.took));
     line.end() + "\n"
 }
 
@@ -321,7 +322,7 @@ impl Write for Writer {
         let (written, result) = self.target.write(bytes);
         self.loss.counts.written.fetch_add(lines(&bytes[..written]), Ordering::Relaxed);
         if let Err(error) = result {
-            self.loss.add(lines(&bytes[written..]), &go::system_words(&error));
+            self.loss.add(lines(&bytes[written..]), &go_compat::system_words(&error));
         }
         Ok(bytes.len())
     }

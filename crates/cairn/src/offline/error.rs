@@ -4,7 +4,7 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use go::system_words;
+use go_compat::system_words;
 
 /// Why the work failed. Nothing has changed, unless the message says so.
 #[derive(Debug)]

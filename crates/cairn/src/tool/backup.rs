@@ -17,7 +17,7 @@ use backup::{
     Until, Wanted, described, time_text, unix_time,
 };
 use ctl::{Call, Command, Failure, Run};
-use go::flags::{Flag, Kind, flag, switch, text};
+use go_compat::flags::{Flag, Kind, flag, switch, text};
 
 use self::get::get;
 use self::list::list;
@@ -423,7 +423,7 @@ fn wanted(call: &Call) -> Result<Wanted, Failure> {
         _ if at.is_empty() => Until::Newest,
         Ok(revision) => Until::Revision(revision),
         Err(_) => Until::Time(
-            when::parse(at, unix_time()).map_err(|error| Failure::args(error.to_string()))?.seconds,
+            timespec::parse(at, unix_time()).map_err(|error| Failure::args(error.to_string()))?.seconds,
         ),
     };
     Ok(Wanted { timeline: timeline(call)?, until })

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use ctl::{Command, Run, group};
-use go::flags::{Flag, Kind, flag, switch, text};
+use go_compat::flags::{Flag, Kind, flag, switch, text};
 use settings::line::Program;
 
 use super::confirm::{DRY_RUN, YES};

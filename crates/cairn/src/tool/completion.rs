@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use clap::{Arg, ArgAction, Command, ValueHint};
 use clap_complete::{Shell, generate};
 use ctl::{Call, Failure, Run, described};
-use go::command::known;
+use go_compat::command::known;
 use settings::flags::{FLAGS, Flag, Kind};
 
 use super::commands::{CAIRN, ETCDUTL};

@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal as _};
 
 use ctl::{Call, Failure};
-use go::flags::{Flag, switch};
+use go_compat::flags::{Flag, switch};
 
 pub(super) const DRY_RUN: Flag = switch("dry-run", "only print what would be deleted");
 pub(super) const YES: Flag = switch("yes", "do not ask for confirmation");

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::time::Duration;
 
 use ctl::{Call, Command, Failure, Run, group};
-use go::flags::{Flag, Kind, flag, switch, text};
+use go_compat::flags::{Flag, Kind, flag, switch, text};
 use rustix::fs::{FileType, fstat};
 use rustix::process::{Pid, getpgrp, getpid, getppid};
 use tokio::signal::unix::{SignalKind, signal};

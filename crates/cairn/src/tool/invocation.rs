@@ -6,7 +6,7 @@ mod tests;
 use std::path::Path;
 
 use ctl::{Command, ETCDCTL};
-use go::command::find;
+use go_compat::command::find;
 use settings::line::{Line, Program};
 
 use super::commands::{CAIRN, ETCDCTL_FILES, ETCDUTL, OWN};

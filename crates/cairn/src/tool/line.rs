@@ -1,7 +1,7 @@
 //! Tells the line of a command from that of the server, and suggests a command for a line that is neither.
 
 use ctl::{Command, Run};
-use go::command::find;
+use go_compat::command::find;
 use settings::flags;
 use settings::flags::nearest::nearest;
 

@@ -126,7 +126,7 @@ fn command(page: &mut String, path: &[&'static Command]) {
     above.iter().skip(1).for_each(|family| arguments(page, family.shared));
 }
 
-fn arguments(page: &mut String, flags: &[go::flags::Flag]) {
+fn arguments(page: &mut String, flags: &[go_compat::flags::Flag]) {
     for flag in flags.iter().filter(|flag| !flag.is_hidden) {
         let help = roff(flag.help.trim_end_matches('.'));
         let _ = writeln!(page, ".TP\n\\fB\\-\\-{}\\fP\n{help}.", roff(flag.name));

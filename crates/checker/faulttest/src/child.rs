@@ -7,8 +7,8 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use go::flags::Flags;
-use rig::{Launch, Process, Signal};
+use go_compat::flags::Flags;
+use process_harness::{Launch, Process, Signal};
 use rustix::process::{Pid, kill_process_group};
 
 /// Its value is the process ID of the command.

@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use api::etcdserverpb::StatusRequest;
 use futures_util::future::{join_all, select_all};
-use judge::edn::string;
-use rig::{Links, Member, Port, Process, Signal};
+use history_checker::edn::string;
+use process_harness::{Links, Member, Port, Process, Signal};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::run::Run;
@@ -240,7 +240,7 @@ impl Cluster {
     /// Starts all servers, and waits until they have a leader. If one then completes no reads, the report shows that.
     pub(crate) async fn boot(&self, run: &Run) -> Result<()> {
         self.revive()?;
-        let deadline = Instant::now() + rig::TIMEOUT;
+        let deadline = Instant::now() + process_harness::TIMEOUT;
         while self.leader(run).await.is_none() {
             if let Some((index, status, log)) = self.take_exit() {
                 bail!(
@@ -360,7 +360,7 @@ impl Cluster {
             Some((self.id(index), status.leader, status.raft_term))
         };
         let views: Vec<_> = join_all((0..self.size()).map(ask)).await.into_iter().collect::<Option<_>>()?;
-        rig::agreed_leader(&views[..self.members])
+        process_harness::agreed_leader(&views[..self.members])
     }
 }
 

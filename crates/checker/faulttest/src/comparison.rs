@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use api::etcdserverpb::HashKvRequest;
-use judge::MEMBERS;
-use judge::edn::vector;
+use history_checker::MEMBERS;
+use history_checker::edn::vector;
 
 use crate::requests::{get, put, revision};
 use crate::run::{Connection, LONG_LIMIT, Run};

@@ -1,4 +1,4 @@
-//! `cairn check linearizability`: clients work on a cluster while it suffers faults, and `judge` checks their histories.
+//! `cairn check linearizability`: clients work on a cluster while it suffers faults, and `history-checker` checks their histories.
 //!
 //! [`record`] writes a directory, and [`conclude`] reads nothing else. All clients run on one thread and read one clock,
 //! before they send a request and after they have its response. A busy machine therefore only makes operations look
@@ -37,7 +37,7 @@ pub use options::{DESCRIPTION, EXAMPLES, FLAGS, Options};
 pub use session::record;
 
 /// The exit code of a run without a verdict, and of every error.
-pub const NO_VERDICT: u8 = judge::Verdict::Unknown as u8;
+pub const NO_VERDICT: u8 = history_checker::Verdict::Unknown as u8;
 
 /// Judges a recorded run or a history of Jepsen, prints the result, and returns the exit code.
 ///
@@ -60,9 +60,9 @@ pub fn conclude(options: &Options) -> anyhow::Result<u8> {
 }
 
 /// Judges a directory, and writes its report.
-fn conclude_run(options: &Options) -> anyhow::Result<(String, judge::Verdict)> {
-    let judgment =
-        judge::judge(&options.directory, options.workloads.as_deref()).map_err(anyhow::Error::msg)?;
+fn conclude_run(options: &Options) -> anyhow::Result<(String, history_checker::Verdict)> {
+    let judgment = history_checker::judge(&options.directory, options.workloads.as_deref())
+        .map_err(anyhow::Error::msg)?;
     // The judgment of some workloads must not replace that of the whole run.
     let is_partial = options.workloads.as_ref().is_some_and(|chosen| *chosen != judgment.journal.workloads);
     let path = options.directory.join(if is_partial { "report-partial.html" } else { "report.html" });

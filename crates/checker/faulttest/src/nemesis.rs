@@ -18,8 +18,8 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use api::UnaryRequest;
 use api::etcdserverpb::{CompactionRequest, DefragmentRequest, MoveLeaderRequest, StatusRequest};
 use futures_util::future::{join_all, try_join_all};
-use judge::edn::string;
-use rig::{Link, Random, Signal};
+use history_checker::edn::string;
+use process_harness::{Link, Random, Signal};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 

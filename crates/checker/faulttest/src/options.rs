@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use go::flags::{Flag, Flags, Kind, flag, switch, text};
-use judge::Workload;
-use rig::Distance;
+use go_compat::flags::{Flag, Flags, Kind, flag, switch, text};
+use history_checker::Workload;
+use process_harness::Distance;
 use tty::shell::quoted;
 
 use crate::schedule::Fault;
@@ -231,7 +231,7 @@ fn round_trips(flags: &Flags, members: usize) -> Result<Vec<Duration>> {
     }
     ensure!(members > 1 || flags.is_set("replicas"), "--round-trip has no effect with one member");
     let parse = |word: &str| {
-        let nanos = go::duration::parse(word).ok().and_then(|nanos| u64::try_from(nanos).ok());
+        let nanos = go_compat::duration::parse(word).ok().and_then(|nanos| u64::try_from(nanos).ok());
         let time = nanos.map(Duration::from_nanos).filter(|time| *time <= MAX_ROUND_TRIP);
         time.with_context(|| format!("--round-trip must be from 0ms to {MAX_ROUND_TRIP:?}, not {word:?}"))
     };

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use judge::edn::string;
-use judge::{JOURNAL, Workload};
+use history_checker::edn::string;
+use history_checker::{JOURNAL, Workload};
 
 pub(crate) struct Recorder {
     directory: PathBuf,

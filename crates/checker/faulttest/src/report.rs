@@ -2,7 +2,7 @@
 
 mod charts;
 
-use judge::{Finding, Injection, Judgment, seconds};
+use history_checker::{Finding, Injection, Judgment, seconds};
 
 use crate::schedule::Fault;
 use crate::summary::{counted, facts, headline, latencies, overlaps, word};
@@ -117,8 +117,11 @@ fn faults(judgment: &Judgment) -> String {
             return Some(traffic.longest_outage(fault.begun, until, until));
         }
         // A compaction is not to blame for the outage of a fault beside it.
-        let is_alone =
-            scheduled[..next].iter().rev().take(3).all(|last| last.ended + judge::SECOND < fault.begun);
+        let is_alone = scheduled[..next]
+            .iter()
+            .rev()
+            .take(3)
+            .all(|last| last.ended + history_checker::SECOND < fault.begun);
         is_alone.then(|| traffic.longest_outage(fault.begun, fault.ended, until))
     };
     let rows = journal.faults.iter().filter_map(|name| {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rig::Random;
+use process_harness::Random;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api::etcdserverpb::DeleteRangeRequest;
 use client::Settings;
 use futures_util::future::{LocalBoxFuture, join_all};
-use judge::edn::{string, vector};
+use history_checker::edn::{string, vector};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{sleep, timeout};
 

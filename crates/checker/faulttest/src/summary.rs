@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use judge::{Journal, Judgment, Latencies, Tally, Verdict, Workload, seconds};
+use history_checker::{Journal, Judgment, Latencies, Tally, Verdict, Workload, seconds};
 
 use crate::schedule::Fault;
 
@@ -55,7 +55,7 @@ fn row(workload: Workload, verdict: Verdict, tally: &Tally) -> String {
 /// The result for a single history. It gets no report, so the contradicting operations are listed here.
 pub(crate) fn history(file: &[u8]) -> (String, Verdict) {
     let judged = match encoding_rs::UTF_8.decode(file) {
-        (text, _, false) => judge::judge_history(&text),
+        (text, _, false) => history_checker::judge_history(&text),
         (_, _, true) => Err("expected Jepsen's history.edn, in UTF-8".to_owned()),
     };
     let (workload, tally, findings) = match judged {
@@ -196,7 +196,7 @@ fn a_fault_without_effect_is_named_and_overlaps_with_nothing() {
         ("kill", 3, 9, Some(String::new())),
         ("pause", 6, 7, None),
     ] {
-        journal.injections.push(judge::Injection {
+        journal.injections.push(history_checker::Injection {
             name: name.to_owned(),
             target: String::new(),
             begun,

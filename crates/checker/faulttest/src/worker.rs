@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use client::Error;
-use judge::edn::string;
-use rig::Random;
+use history_checker::edn::string;
+use process_harness::Random;
 use tokio::time::sleep;
 
 use crate::run::{Connection, Run};

@@ -1,4 +1,4 @@
-//! The clients of each workload. The crate `judge` describes the operations that they record.
+//! The clients of each workload. The crate `history-checker` describes the operations that they record.
 
 mod appends;
 mod keys;
@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
-use judge::Workload;
+use history_checker::Workload;
 use tokio::task::JoinSet;
 
 use crate::run::Run;

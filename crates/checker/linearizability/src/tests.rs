@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 
-use rig::Random;
+use process_harness::Random;
 
 use super::*;
 

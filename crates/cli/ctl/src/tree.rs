@@ -3,8 +3,8 @@
 //! Scripts read the messages, so there are two forms. After a mistake, a client prints its usage, as etcdctl does. A command for
 //! files names `--help`, as etcdutl does.
 
-use go::command::{arguments, find, help, known, nearest_flag, usage};
-use go::flags::Flags;
+use go_compat::command::{arguments, find, help, known, nearest_flag, usage};
+use go_compat::flags::Flags;
 
 use crate::base::command::{Call, Command, Run, group, inherited, is_borrowed, is_client, names};
 use crate::base::failure::{self, ERROR, Failure};

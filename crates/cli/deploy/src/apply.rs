@@ -26,7 +26,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use ctl::{Call, Command, Failure, Run, group};
-use go::flags::{Kind, flag, switch, text};
+use go_compat::flags::{Kind, flag, switch, text};
 
 use crate::cert::record::Owner;
 use crate::files::{self, SHARED};

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use ctl::{Call, Command, Failure, Run};
-use go::flags::{Flag, Kind, flag, switch};
+use go_compat::flags::{Flag, Kind, flag, switch};
 use tls::{Error, Holder, Signer};
 
 use crate::{files, quoted};

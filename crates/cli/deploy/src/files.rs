@@ -109,5 +109,5 @@ pub(crate) fn write(
 }
 
 fn about(path: &Path, error: &io::Error) -> String {
-    format!("{}: {}", path.display(), go::system_words(error))
+    format!("{}: {}", path.display(), go_compat::system_words(error))
 }

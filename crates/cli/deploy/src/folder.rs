@@ -11,7 +11,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use ctl::Call;
-use go::flags::{Flag, Kind, flag};
+use go_compat::flags::{Flag, Kind, flag};
 use serde::{Deserialize, Serialize};
 
 use crate::cert::{self, record::Owner, record::Record};

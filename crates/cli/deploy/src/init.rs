@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use ctl::{Call, Command, Failure, Run, group};
-use go::flags::{Kind, flag, switch, text};
+use go_compat::flags::{Kind, flag, switch, text};
 use tls::Holder;
 
 use crate::cert;
@@ -209,5 +209,5 @@ fn expiry(certs: &Path) -> String {
     let [cert_file, trusted_ca_file] = ["root.crt", "ca.crt"].map(|name| Some(certs.join(name)));
     let files =
         tls::CertificateFiles::of(&tls::Settings { cert_file, trusted_ca_file, ..Default::default() });
-    when::Time::local(files.expiries(0).iter().map(|expiry| expiry.time).min().unwrap_or_default()).date()
+    timespec::Time::local(files.expiries(0).iter().map(|expiry| expiry.time).min().unwrap_or_default()).date()
 }

@@ -93,7 +93,7 @@ impl Control {
 fn duration(text: Option<String>) -> Result<Duration, Error> {
     let text =
         text.ok_or_else(|| Error::Invalid("a duration is required, as in /advance?by=60s".to_owned()))?;
-    let nanos = go::duration::parse(&text).ok().and_then(|nanos| u64::try_from(nanos).ok());
+    let nanos = go_compat::duration::parse(&text).ok().and_then(|nanos| u64::try_from(nanos).ok());
     nanos.map(Duration::from_nanos).ok_or_else(|| {
         Error::Invalid(format!(
             "invalid duration {text:?}: it needs a unit and must be between 0 and 292 years, as in 60s or 1h30m"

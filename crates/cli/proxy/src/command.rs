@@ -1,6 +1,6 @@
 //! The command lines of `gateway` and `grpc-proxy`, with etcd's flags, help and error messages.
 
-use go::flags::{Flag, Flags, HELP, Kind, flag, switch, usages};
+use go_compat::flags::{Flag, Flags, HELP, Kind, flag, switch, usages};
 
 use crate::{Proxy, gateway, grpc_proxy};
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use client::{Settings, web};
 use discovery::{ClientEndpoint, Resolver, client_endpoints};
-use go::flags::Flags;
+use go_compat::flags::Flags;
 
 /// The flags of both proxies for discovery.
 #[derive(Clone, Debug, PartialEq, Eq)]

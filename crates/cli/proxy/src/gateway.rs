@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use discovery::{ClientEndpoint, Resolver, Service};
-use go::flags::Flags;
-use ports::bind;
+use go_compat::flags::Flags;
 use tls::{ConnectionLimit, Listener, Socket};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
+use transport::bind;
 
 use crate::discover::Discovery;
 use crate::relay::Relay;

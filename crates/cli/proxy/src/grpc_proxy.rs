@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use client::{Client, FailedAttempt, Settings};
 use discovery::Resolver;
-use go::flags::Flags;
-use ports::{Connections, Http2, Port, Protocols, RequestHandler, bind, queue};
-use spread::Threads;
+use executor_pool::Threads;
+use go_compat::flags::Flags;
 use tls::{Acceptor, Ciphers, ConnectionLimit, Listener, Server, Version, Versions};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
+use transport::{Connections, Http2, Port, Protocols, RequestHandler, bind, queue};
 
 use crate::cache::Cache;
 use crate::cluster::Members;
@@ -270,7 +270,7 @@ impl Config {
             ranges,
             feeds,
             members,
-            calls: ports::calls::RpcMetrics::new(&metrics.registry, false),
+            calls: transport::calls::RpcMetrics::new(&metrics.registry, false),
             pages,
             payloads: self.logs_payloads.then(|| Arc::new(Payloads::new())),
             stopped,

@@ -4,9 +4,9 @@ use bytes::{Bytes, BytesMut};
 use futures_util::stream;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame;
-use ports::calls::gzip;
 use tonic::Status;
 use tonic::body::Body;
+use transport::calls::gzip;
 
 /// The bytes before a message: whether it is compressed, and its length.
 const PREFIX: usize = 5;

@@ -112,5 +112,5 @@ async fn address(listen: &str) -> Result<SocketAddr, String> {
 }
 
 fn listen_words(at: SocketAddr, error: &io::Error) -> String {
-    format!("listen tcp {at}: bind: {}", go::system_words(error))
+    format!("listen tcp {at}: bind: {}", go_compat::system_words(error))
 }

@@ -1,10 +1,10 @@
 //! The proxy's metrics, under etcd's names.
 
-use ports::TrafficCounters;
 use prometheus::core::Collector;
 use prometheus::{Encoder as _, IntCounter, IntGauge, Registry, TextEncoder};
+use transport::TrafficCounters;
 
-/// The proxy's own metrics. Those of its calls are in `ports::calls`.
+/// The proxy's own metrics. Those of its calls are in `transport::calls`.
 #[derive(Clone)]
 pub(crate) struct Metrics {
     pub(crate) registry: Registry,
@@ -59,7 +59,7 @@ impl Metrics {
     pub(crate) fn text(&self) -> Vec<u8> {
         let mut text = Vec::new();
         let process = Registry::new();
-        process::register(&process);
+        process_metrics::register(&process);
         for registry in [&self.registry, &process] {
             // Writing to memory fails only for a family without samples, which a registry never gathers.
             let _ = TextEncoder::new().encode(&registry.gather(), &mut text);

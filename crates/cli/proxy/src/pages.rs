@@ -8,14 +8,14 @@ use api::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
 use bytes::Bytes;
 use client::{Settings, web};
 use futures_util::{StreamExt as _, stream};
-use go::page::{TEXT, error, not_allowed, not_found, reply, to_clean_path};
+use go_compat::page::{TEXT, error, not_allowed, not_found, reply, to_clean_path};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::Full;
-use ports::{GrpcRequest, Http2, Reply, RequestBody, RequestHandler, profile};
 use prost::Message as _;
 use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status, body::Body};
+use transport::{GrpcRequest, Http2, Reply, RequestBody, RequestHandler, profile};
 
 use crate::kv::Ranges;
 use crate::metrics::Metrics;
@@ -151,7 +151,7 @@ impl MetricsPort {
 impl RequestHandler for MetricsPort {
     fn call(
         &self,
-        _: &ports::Client,
+        _: &transport::Client,
         _: GrpcRequest,
     ) -> impl Future<Output = Reply> + Send + 'static + use<> {
         std::future::ready(
@@ -165,7 +165,7 @@ impl RequestHandler for MetricsPort {
 
     async fn page(
         &self,
-        _: &ports::Client,
+        _: &transport::Client,
         request: &mut http::Request<()>,
         _: &mut Option<RequestBody>,
     ) -> http::Response<Body> {

@@ -16,14 +16,14 @@ use bytes::Bytes;
 use client::Raw;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http_body_util::Full;
-use ports::calls::{Messages, RpcMetrics, deadline, refused, unknown};
-use ports::{Client, GrpcRequest, Reply, RequestBody, RequestHandler};
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
 use tonic::metadata::MetadataMap;
 use tonic::server::Grpc;
 use tonic::{Request, Response, Status, Streaming};
 use tower::service_fn;
+use transport::calls::{Messages, RpcMetrics, deadline, refused, unknown};
+use transport::{Client, GrpcRequest, Reply, RequestBody, RequestHandler};
 
 use crate::cluster::Members;
 use crate::inflate::inflate_messages;

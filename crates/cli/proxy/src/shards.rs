@@ -1,7 +1,7 @@
 //! The threads of `grpc-proxy`, each with its own connections to the cluster.
 //!
 //! A request passes through four tasks on its way to the cluster. On a runtime that steals work, each step would wake another
-//! thread. Here the thread that reads a request also forwards it, and [`spread`] decides how many threads are in use.
+//! thread. Here the thread that reads a request also forwards it, and [`executor_pool`] decides how many threads are in use.
 
 use std::cell::OnceCell;
 use std::io;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use client::Client;
-use spread::Threads;
+use executor_pool::Threads;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{oneshot, watch};
 

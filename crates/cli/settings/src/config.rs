@@ -249,13 +249,13 @@ fn shown(given: &Given, name: &str) -> Value {
         (flags::Value::Text(value), _) => api::secrets::shown(name, &value).into(),
         (flags::Value::Number(millis), Kind::Millis) => {
             let nanos = i64::try_from(millis).unwrap_or(i64::MAX).saturating_mul(1_000_000);
-            go::duration::show(nanos).into()
+            go_compat::duration::show(nanos).into()
         }
         (flags::Value::Number(value), _) => match u64::try_from(value) {
             Ok(value) => value.into(),
             Err(_) => i64::try_from(value).unwrap_or(i64::MIN).into(),
         },
-        (flags::Value::Nanos(nanos), _) => go::duration::show(nanos).into(),
+        (flags::Value::Nanos(nanos), _) => go_compat::duration::show(nanos).into(),
         (flags::Value::Urls(urls), _) => url::strings(&urls).into(),
         (flags::Value::Words(words), _) => words.into(),
     }

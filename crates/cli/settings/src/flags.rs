@@ -171,7 +171,7 @@ impl Flag {
     /// # Errors
     /// etcd's message. For a duration that etcd does not have, it also says what is valid.
     pub fn parse(&self, text: &str) -> Result<Value, String> {
-        let bytes = go::size::of_flag(self.name, text).map(|bytes| bytes.to_string());
+        let bytes = go_compat::size::of_flag(self.name, text).map(|bytes| bytes.to_string());
         self.kind.parse(bytes.as_deref().unwrap_or(text)).map_err(|message| match (self.kind, self.section) {
             (Kind::Duration, table::CAIRNS) => format!("{message}: use a duration such as 30s, 1h30m or 48h"),
             _ => message,
@@ -323,7 +323,7 @@ impl Given {
     /// The duration is negative, which etcd accepts with odd results.
     pub fn duration(&self, name: &'static str) -> Result<Duration, Invalid> {
         let Value::Nanos(nanos) = self.get(name) else { panic!("--{name} holds no duration") };
-        let negative = || format!("--{name} must be >=0 (set to {})", go::duration::show(nanos));
+        let negative = || format!("--{name} must be >=0 (set to {})", go_compat::duration::show(nanos));
         u64::try_from(nanos).map(Duration::from_nanos).map_err(|_| Invalid::new([name], negative()))
     }
 

@@ -48,7 +48,7 @@ impl Config {
     /// # Errors
     /// No port can be bound.
     pub fn local(data_dir: impl Into<PathBuf>) -> io::Result<Self> {
-        let bind = || ports::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false);
+        let bind = || transport::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false);
         let urls =
             |socket: &TcpListener| socket.local_addr().map(|address| vec![format!("http://{address}")]);
         let (client, peer) = (bind()?, bind()?);

@@ -8,9 +8,9 @@ use admission::Connection;
 use api::Method;
 use http::header::USER_AGENT;
 use http::{Extensions, HeaderMap, HeaderName, HeaderValue};
-use ports::calls::{self, CallCounters};
 use server::OpenConnection;
 use service::Credentials;
+use transport::calls::{self, CallCounters};
 
 use crate::access::{self, ClientAddress, ClientCertificate};
 use crate::leader;

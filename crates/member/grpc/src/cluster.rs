@@ -5,7 +5,7 @@ use api::etcdserverpb::{
     MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest,
     MemberUpdateResponse, ResponseHeader,
 };
-use duties::membership;
+use controllers::membership;
 use server::Member;
 use service::Call;
 use tonic::Status;

@@ -1,6 +1,6 @@
 //! Reads the messages of a gRPC request, and reserves memory for a long one before it is received or inflated.
 //!
-//! A gRPC message begins with its length. While a request waits, [`ports::wait_for_memory`] decides how much of the rest is read. A
+//! A gRPC message begins with its length. While a request waits, [`transport::wait_for_memory`] decides how much of the rest is read. A
 //! compressed message ends with its inflated length, and waits for that memory in its compressed form.
 
 use std::io;
@@ -14,12 +14,12 @@ use bytes::{Buf as _, Bytes};
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use http::HeaderValue;
 use http_body::Body;
-use ports::calls::gzip;
 use server::Member;
 use service::Call;
 use service::flow::{self, Flow, RequestMemory};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
+use transport::calls::gzip;
 
 use crate::messages::check_length;
 use crate::sections::PREFIX;
@@ -38,7 +38,7 @@ const GROWTH: usize = 4;
 const BYTES_PER_KEY: usize = 32;
 
 /// The messages in the body of a gRPC request.
-pub(crate) struct Requests<B = ports::RequestBody> {
+pub(crate) struct Requests<B = transport::RequestBody> {
     body: B,
     /// What is left of its last frame.
     data: Bytes,
@@ -46,7 +46,7 @@ pub(crate) struct Requests<B = ports::RequestBody> {
     /// The most bytes of a message, before and after it is inflated.
     limit: usize,
     /// Runs while an admitted request arrives.
-    upload: Option<Box<ports::Upload>>,
+    upload: Option<Box<transport::Upload>>,
 }
 
 /// The start of a message.
@@ -120,13 +120,13 @@ impl Requests {
         let budget = member.memory().budget();
         let room = memory.fit(prefix.length, prefix.length.min(budget.window_of(connection)));
         let waited =
-            ports::wait_for_memory((budget, connection), &mut self.body, PREFIX + prefix.length, room);
+            transport::wait_for_memory((budget, connection), &mut self.body, PREFIX + prefix.length, room);
         waited.await.map_err(overloaded)??;
         if let Memory::Request { permit, .. } = &memory
             && prefix.length >= SHORT
             && !self.body.is_end_stream()
         {
-            self.upload = Some(Box::new(ports::Upload::new(budget.clone(), connection.clone(), permit)));
+            self.upload = Some(Box::new(transport::Upload::new(budget.clone(), connection.clone(), permit)));
         }
         let mut message = match self.data.len() == prefix.length {
             true => std::mem::take(&mut self.data),
@@ -268,7 +268,7 @@ impl<B: Body<Data = Bytes, Error = io::Error> + Unpin> Requests<B> {
 }
 
 /// Takes the only request of a call, if it has arrived completely and needs no reservation.
-pub(crate) fn take_short(method: Method, body: &mut ports::RequestBody) -> Option<Bytes> {
+pub(crate) fn take_short(method: Method, body: &mut transport::RequestBody) -> Option<Bytes> {
     if method.kind() == MethodKind::BidiStream || waits_long(method) {
         return None;
     }

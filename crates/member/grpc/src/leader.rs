@@ -5,7 +5,7 @@
 //! after three election timeouts without a leader, since opening all streams again costs more than a short election.
 //!
 //! A member whose disk hangs still hears its leader, but delivers no events. It counts as having none
-//! ([`duties::leadership::LeaderState::is_stalled`]), except for the renewals of leases: see [`refusal_while_stalled`].
+//! ([`controllers::leadership::LeaderState::is_stalled`]), except for the renewals of leases: see [`refusal_while_stalled`].
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tonic::body::Body;
 
 use crate::status;
-use ports::calls::cut_short;
+use transport::calls::cut_short;
 
 /// Election timeouts without a leader until streams end (etcd's number).
 const MOST_WITHOUT: u32 = 3;

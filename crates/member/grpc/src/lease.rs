@@ -7,13 +7,13 @@ use std::task::{Context, Poll};
 use api::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt as _};
-use ports::calls::Messages;
 use server::Member;
 use server::controls::Renewer;
 use service::Call;
 use service::keep_alive::KeepAliveError;
 use service::leases::{Listed, LongList};
 use tonic::Status;
+use transport::calls::Messages;
 
 use crate::messages::RpcOutput;
 use crate::{long_response, status};

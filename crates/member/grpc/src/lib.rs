@@ -15,7 +15,7 @@
 //! | `cluster`, `maintenance`, `inspect` | membership, maintenance, and Cairn's own Inspect service |
 //! | `health`, `reflection` | gRPC's standard services |
 //! | `incoming`, `outgoing` | reading and inflating requests, and the memory budget for bytes on the way in and out |
-//! | `record`, `named_keys`, `load`, `activity`, `stats` | the access log, `cairn top`, `cairn slow`, and the log of slow calls; `ports::calls` counts |
+//! | `record`, `named_keys`, `load`, `activity`, `stats` | the access log, `cairn top`, `cairn slow`, and the log of slow calls; `transport::calls` counts |
 //! | `trace`, `otlp` | traces, and their export to a collector |
 
 mod access;

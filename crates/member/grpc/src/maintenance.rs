@@ -12,7 +12,7 @@ use api::etcdserverpb::{
     HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse,
     SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
 };
-use duties::membership::downgrade;
+use controllers::membership::downgrade;
 use server::{ETCD_VERSION, Member, Piece};
 use service::access::{LongCall, Right};
 use service::flow::{Flow, InFlight, admit_call};
@@ -210,7 +210,7 @@ pub(crate) async fn snapshot(
     let (member, call, flow) = (Arc::clone(shared), call.clone(), Flow::of(&**shared, call, b""));
     let mut caller = LongCall::of(&*member, &call, Right::Root).map_err(status::of)?;
     let turn = flow.turn(Resource::Snapshots, 1).await?;
-    if !duties::corruption::standing(&*member).permits(duties::Action::SaveSnapshot)
+    if !controllers::corruption::standing(&*member).permits(controllers::Action::SaveSnapshot)
         && !call.accepts_differing_data
     {
         return Err(Status::failed_precondition(DIFFERING_DATA));
@@ -234,7 +234,7 @@ pub(crate) async fn move_leader(
     MoveLeaderRequest { target_id }: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse, Status> {
     call.record(|details| details.request = format!("move_leader:<targetID:{target_id:x}>"));
-    duties::membership::move_leader(member, target_id).await.map_err(status::server)?;
+    controllers::membership::move_leader(member, target_id).await.map_err(status::server)?;
     Ok(MoveLeaderResponse { header: None })
 }
 

@@ -2,7 +2,7 @@
 //!
 //! tonic encodes a whole message before it sends the first byte, and knows no budget. So a long response is a stream of
 //! encoded pieces. Each owns its reservation, which HTTP/2 releases by dropping the piece. A body is polled only as its client
-//! reads, and `ports` ends it if the budget gives that client up.
+//! reads, and `transport` ends it if the budget gives that client up.
 
 use admission::Permit;
 use bytes::Bytes;

@@ -16,11 +16,11 @@ use api::{Method, MethodKind, loggable};
 use apply::{Body, Reply};
 use http::{HeaderMap, HeaderValue};
 use parking_lot::{Mutex, MutexGuard};
-use ports::calls::{Observer, Stats, code_name};
 use server::{AccessEntry, AccessLevel, AccessLog, Member, Writer};
 use service::operations::{KeyOperation, OperationKind};
 use service::{CallDetails, CallObserver, RequestEvent, Sending};
 use tonic::{Code, Status};
+use transport::calls::{Observer, Stats, code_name};
 
 use crate::activity::{EndedCall, History};
 use crate::caller::Caller;

@@ -10,13 +10,13 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use http::header::CONTENT_TYPE;
 use http::{Extensions, HeaderMap, HeaderValue};
-use ports::calls::{self, RpcMetrics, code_in, deadline, refused, unknown};
-use ports::{GrpcRequest, Reply};
 use server::{Member, REQUEST_OVERHEAD};
 use service::Call;
 use service::flow::{Flow, RequestMemory};
 use tonic::body::Body;
 use tonic::{Code, Status};
+use transport::calls::{self, RpcMetrics, code_in, deadline, refused, unknown};
+use transport::{GrpcRequest, Reply};
 
 use crate::activity::History;
 use crate::caller::Caller;
@@ -57,7 +57,7 @@ struct IncomingRpc<'a> {
 }
 
 enum RpcInput {
-    Grpc(ports::RequestBody),
+    Grpc(transport::RequestBody),
     /// With the memory that the JSON gateway has reserved.
     Messages(RequestMessages, Option<RequestMemory>),
 }
@@ -130,7 +130,7 @@ impl Services {
         let examining = async {
             while member.replication.is_replica() {
                 server::report(member, crate::inspect::examine_replica).await;
-                duties::sleep_until_aligned_tick(member, INTERVAL).await;
+                controllers::sleep_until_aligned_tick(member, INTERVAL).await;
             }
         };
         tokio::select! {
@@ -144,7 +144,7 @@ impl Services {
         let Observers { load, history, .. } = &*self.0.observers;
         loop {
             tokio::select! {
-                () = duties::sleep_until_aligned_tick(&*self.0.member, load::SLICE) => {}
+                () = controllers::sleep_until_aligned_tick(&*self.0.member, load::SLICE) => {}
                 () = self.0.member.stopping() => return,
             }
             let time = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() as i64);
@@ -327,7 +327,7 @@ impl Handlers {
     }
 
     /// Serves reflection, and refuses all other paths that are not in the method table. These calls are not counted.
-    async fn serve_unlisted(&self, request: http::Request<ports::RequestBody>) -> http::Response<Body> {
+    async fn serve_unlisted(&self, request: http::Request<transport::RequestBody>) -> http::Response<Body> {
         let path = request.uri().path().to_owned();
         let uncounted = self.metrics.of(&path, request.headers());
         let respond = async {

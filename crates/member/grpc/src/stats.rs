@@ -4,8 +4,8 @@
 use api::etcdserverpb::{InternalRaftRequest, RangeRequest, TxnRequest};
 use api::loggable;
 use apply::Body;
-use ports::calls::{Stats, length};
 use prost::Message as _;
+use transport::calls::{Stats, length};
 
 /// Those of an entry of the log. None for requests that etcd does not count.
 pub(crate) fn of_entry(data: &[u8], answer: Option<&Body>) -> Option<Stats> {

@@ -15,7 +15,7 @@ use service::RequestEvent;
 use tokio::sync::mpsc::{Sender, channel};
 
 use crate::otlp::{self, Event, KeyValue, Span, SpanStatus, attribute};
-use ports::calls::length;
+use transport::calls::length;
 
 /// Spans that wait to be sent at most; more are dropped (the number of Go's exporter).
 const WAITING: usize = 2048;

@@ -20,7 +20,7 @@ use tonic::Status;
 use crate::load::{self, Counts};
 use crate::record::CallRecord;
 use crate::status;
-use ports::calls::Messages;
+use transport::calls::Messages;
 
 /// The requests and responses of a stream that are handled before the other tasks of its thread run.
 const MESSAGES_PER_TURN: usize = 256;

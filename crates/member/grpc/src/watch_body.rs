@@ -13,11 +13,11 @@ use std::task::{Context, Poll};
 
 use admission::{Permit, Resource, SMALL};
 use bytes::{BufMut as _, Bytes};
-use ports::Lag;
 use server::Member;
 use service::flow::{Flow, LONG_READ_KEYS};
 use tonic::Status;
 use tonic::body::Body;
+use transport::Lag;
 use watch::{DeferredStep, Frame, HistoryError, Measurement, Pieces};
 
 use crate::outgoing::{self, PIECE};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use api::access::{Caller, Certificate, Port, Route};
 use bytes::Bytes;
-use go::page;
+use go_compat::page;
 use http::header::{CONNECTION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body::{Body as HttpBody, Frame, SizeHint};

@@ -1,10 +1,10 @@
 //! Opens the data directory of a member, or creates it.
 //!
-//! [`duties::startup`] has the steps of a start. This module has their files, and the checks of the directories.
+//! [`controllers::startup`] has the steps of a start. This module has their files, and the checks of the directories.
 //!
 //! Term and vote are synced before any answer that rests on them leaves. A member whose log is shorter than what it once
 //! acknowledged would break its promises, so a disk that was wiped does not come back under the same id: the member is removed
-//! and added anew, and its peers refuse it until then ([`duties::identity`]).
+//! and added anew, and its peers refuse it until then ([`controllers::identity`]).
 //!
 //! Every member executes an entry alike, or not at all. At an entry that this version cannot read (a kind, a request or a member
 //! change of a later version, or a higher cluster version) the member stops before it and names it. A later version continues
@@ -35,8 +35,8 @@ use std::sync::Arc;
 
 use apply::{Member as Other, Quota};
 use backend::{Backend, Options, Target};
+use controllers::startup::{self, DataDirectory, FirstLog, StartupError, StoredMember};
 use datadir::{DataDir, DirectoryIds, MemberState};
-use duties::startup::{self, DataDirectory, FirstLog, StartupError, StoredMember};
 use engine::Node;
 use raft::{Entry, Index, SnapshotMeta, Term};
 use replica::wire::Position;
@@ -252,7 +252,7 @@ fn open_stored(
     let mut files = MemberFiles { config, dir, remotes: Vec::new() };
     let stored = startup::recover(&mut files, &config.duties, backend, machine_options(config));
     if let Err(OpenError::Startup(StartupError::Removed(id))) = stored {
-        duties::joining::removed::record_removal(&files.dir, &config.duties.rejoin_token, id);
+        controllers::joining::removed::record_removal(&files.dir, &config.duties.rejoin_token, id);
     }
     let stored = stored.map_err(|error| error.into_start_error(config))?;
     second_name::keep(config, &state, holder);
@@ -319,7 +319,7 @@ pub(crate) fn replay(
     backend: &Backend,
     stored: &mut StoredMember,
 ) -> Result<(), StartError> {
-    duties::recovery::apply_all(backend, &mut stored.machine, &stored.log.entries)
+    controllers::recovery::apply_all(backend, &mut stored.machine, &stored.log.entries)
         .map_err(|error| startup_error(config, error))
 }
 

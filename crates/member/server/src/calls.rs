@@ -1,5 +1,5 @@
 //! Routes the requests of other members on the peer port, except Raft's messages, which [`peer`] handles. Those of the duties
-//! are in [`duties::calls`].
+//! are in [`controllers::calls`].
 
 pub(crate) mod authors;
 pub(crate) mod leases;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use api::access::{Caller, Port, Route, Rule};
 use bytes::Bytes;
-use go::page::{error, not_allowed, not_found};
+use go_compat::page::{error, not_allowed, not_found};
 use http::header::AUTHORIZATION;
 use http::{Method, Request, Response, StatusCode};
 use peer::Other;
@@ -55,9 +55,11 @@ pub fn serve_peers(member: Arc<Member>, listeners: Vec<Listener>) {
 /// Answers a request by its route, if the table allows it.
 async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes> {
     let Some(route) = Route::find(Port::Peer, request.uri().path()) else {
-        return go::page::to_clean_path(&request).unwrap_or_else(not_found);
+        return go_compat::page::to_clean_path(&request).unwrap_or_else(not_found);
     };
-    if let Some(refusal) = duties::calls::refusal(&**member, route, caller(member, route, &request).await) {
+    if let Some(refusal) =
+        controllers::calls::refusal(&**member, route, caller(member, route, &request).await)
+    {
         return refusal;
     }
     let method = request.method();
@@ -71,7 +73,7 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
         Route::Authors => authors::answer(member, request.body()),
         _ if member.replication.is_replica() => {
             let was_member = member.replication.follower.as_ref().is_some_and(|follower| follower.was_member);
-            duties::calls::members::of_replica(
+            controllers::calls::members::of_replica(
                 was_member.then(|| replica::ReplicaHost::member_urls(&**member)),
             )
         }
@@ -82,7 +84,7 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
         Route::Leases | Route::LeasesBatch | Route::LeasesInternal => {
             leases::answer(member, request.uri(), request.body()).await
         }
-        _ => duties::calls::respond(&**member, route, &request).await.unwrap_or_else(not_found),
+        _ => controllers::calls::respond(&**member, route, &request).await.unwrap_or_else(not_found),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use duties::leadership::Ticker;
+use controllers::leadership::Ticker;
 
 use crate::member::Member;
 use crate::membership::peer_events;

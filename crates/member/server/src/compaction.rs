@@ -1,4 +1,4 @@
-//! The thread that runs [`duties::compaction::compactor`], and the space in the store's file.
+//! The thread that runs [`controllers::compaction::compactor`], and the space in the store's file.
 
 pub(crate) mod defragment;
 pub(crate) mod free_space;
@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use apply::Failure;
-use duties::compaction::CompactionProgress;
-use duties::compaction::compactor::{Compactor, NextStep};
+use controllers::compaction::CompactionProgress;
+use controllers::compaction::compactor::{Compactor, NextStep};
 use parking_lot::{Condvar, Mutex};
 
 use crate::member::Member;

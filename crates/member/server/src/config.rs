@@ -6,8 +6,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use controllers::DutySettings;
 use datadir::{DataDir, Local};
-use duties::DutySettings;
 use serde::Deserialize;
 use service::AuthToken;
 use smart_default::SmartDefault;
@@ -336,6 +336,6 @@ impl Config {
 
     /// The time after which the outcome of a request is reported as unknown.
     pub fn request_timeout(&self) -> Duration {
-        duties::request_timeout(self.duties.election_timeout)
+        controllers::request_timeout(self.duties.election_timeout)
     }
 }

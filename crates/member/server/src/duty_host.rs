@@ -1,4 +1,4 @@
-//! The member as the host of its [`duties`]: their clock, sockets, files and metrics.
+//! The member as the host of its [`controllers`]: their clock, sockets, files and metrics.
 //!
 //! | Duty | Runs on |
 //! |---|---|
@@ -25,13 +25,13 @@ use auth::Caller;
 use backend::ScrubCursor;
 use bytes::Bytes;
 use clock::Clock;
-use duties::compaction::CompactionProgress;
-use duties::identity::SharedIdentity;
-use duties::joining::{Joins, Probe};
-use duties::leadership::{self, LeaderState};
-use duties::membership::doubtful_learners::PeerPrograms;
-use duties::repair::Repairs;
-use duties::{
+use controllers::compaction::CompactionProgress;
+use controllers::identity::SharedIdentity;
+use controllers::joining::{Joins, Probe};
+use controllers::leadership::{self, LeaderState};
+use controllers::membership::doubtful_learners::PeerPrograms;
+use controllers::repair::Repairs;
+use controllers::{
     CompactionHost, CorruptionHost, DutySettings, IdentityHost, LocalMember, Measurement, MembershipHost,
     Phases, ProposalError, RepairHost, ScrubHost, Signing, Transport,
 };
@@ -256,7 +256,7 @@ impl CorruptionHost for Member {
         let (store, began) = (self.store().clone(), Instant::now());
         // Another member waits for it, with a timeout of some seconds.
         let pace = self.backend().pace().hurry_after(Duration::from_secs(1));
-        let long_values = duties::corruption::long_values(self);
+        let long_values = controllers::corruption::long_values(self);
         let hash = background::run("hash", pace, move || store.hash_kv_with(revision, long_values)).await;
         let hash = hash.map_err(|error| ReadError::Storage(backend::Error::Storage(error.to_string())))??;
         self.jobs().completed(Job::Hash);

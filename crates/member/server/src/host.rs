@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use api::raft_request::Op;
 use apply::snapshot::Installed;
 use apply::{Evidence, Failure, Machine, Rejection};
-use duties::membership::doubtful_learners;
+use controllers::membership::doubtful_learners;
 use engine::{AppliedEntry, Engine, Error, Host, Leadership, Synced};
 use raft::{Body, EntryKind, Message, NodeId, Raft, Recovery, Refusal, Snapshot};
 use wal::DiskFile;
@@ -53,7 +53,7 @@ impl Host for Member {
     }
 
     fn recovery_changed(&self, recovery: Option<Recovery>) {
-        duties::leadership::lost_entries::record(&self.config().dir(), &self.leadership, recovery);
+        controllers::leadership::lost_entries::record(&self.config().dir(), &self.leadership, recovery);
     }
 
     fn has_etcd_peer(&self) -> bool {
@@ -78,7 +78,7 @@ impl Host for Member {
     }
 
     fn keeps_quorum(&self, change: &raft::ConfChange) -> bool {
-        duties::membership::keeps_quorum(self, change)
+        controllers::membership::keeps_quorum(self, change)
     }
 
     fn make_snapshot(&self, to: NodeId) {
@@ -216,7 +216,7 @@ impl Host for Member {
     fn timeout(&self, since: Duration) -> Error {
         match self.replication.is_replica() {
             true => Error::Timeout,
-            false => duties::leadership::explain_timeout(self, since),
+            false => controllers::leadership::explain_timeout(self, since),
         }
     }
 

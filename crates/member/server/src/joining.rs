@@ -1,4 +1,4 @@
-//! `--join`: the connections of a machine without data, which [`duties::joining`] needs to find or bootstrap its cluster.
+//! `--join`: the connections of a machine without data, which [`controllers::joining`] needs to find or bootstrap its cluster.
 //!
 //! The member does not serve yet, so the other machines get an answer from here, on the port for peers.
 
@@ -7,8 +7,8 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use apply::Member as Other;
-use duties::joining::{Applicant, ClusterToJoin, Probe};
-use duties::membership::ids::cluster_id;
+use controllers::joining::{Applicant, ClusterToJoin, Probe};
+use controllers::membership::ids::cluster_id;
 use tls::Listener;
 use tokio::sync::watch;
 
@@ -70,7 +70,8 @@ pub async fn find_cluster(config: &JoinConfig, listeners: Vec<Listener>) -> Resu
     let ids: Vec<u64> = founders(&by_address, &config.token)?.into_keys().collect();
     let applicant = answer_probes(config, listeners)?;
     let peers = PeerClient::new(&config.tls, &config.secret);
-    let found = duties::joining::find_cluster(&applicant, cluster_id(&ids), &config.peer_urls, &peers).await;
+    let found =
+        controllers::joining::find_cluster(&applicant, cluster_id(&ids), &config.peer_urls, &peers).await;
     Ok(Joined::Cluster(match found {
         ClusterToJoin::Moved(urls) => return Ok(Joined::Moved(urls)),
         ClusterToJoin::Bootstrap(names) => InitialCluster {

@@ -9,7 +9,7 @@
 //! | the start and the end of a member, and its threads | `run`, `clock_thread`, `flush_thread` |
 //! | the state that threads and services share | `member` |
 //! | the member as the host of `service`: proposals, reads and watches | `requests`, `shard`, `watching` |
-//! | what the pipeline and the [`duties`] need from their surroundings | `host`, `duty_host` |
+//! | what the pipeline and the [`controllers`] need from their surroundings | `host`, `duty_host` |
 //! | the data directory, new clusters, and the first start of a member | `bootstrap` |
 //! | machines that form a cluster by themselves, with `--join` | `joining` |
 //! | what members ask each other over HTTP: paths, answers and requests | `calls` |
@@ -35,9 +35,9 @@
 //!
 //! | lock | held during |
 //! |---|---|
-//! | `duties::compaction`: step | a step of a compaction, or an install; the store's locks may be taken under it |
-//! | `duties::snapshots`: outgoing, accepted | reading or changing the list of transfers |
-//! | `duties::leadership`: elected, heartbeats | reading or changing a time |
+//! | `controllers::compaction`: step | a step of a compaction, or an install; the store's locks may be taken under it |
+//! | `controllers::snapshots`: outgoing, accepted | reading or changing the list of transfers |
+//! | `controllers::leadership`: elected, heartbeats | reading or changing a time |
 //! | `member`: leaving | reading or changing the list |
 //!
 //! Under all but the first no other lock is taken.
@@ -108,14 +108,14 @@ pub use compaction::defragment::{Defragmentations, defragment};
 pub use compaction::free_space::{disk_free, disks_free};
 pub use compaction::kept_history::kept_history;
 pub use config::{Backups, ClusterState, Compression, Config, Feature, FlagValues, Traces};
-pub use duties::backups::LAST_UPLOAD;
-pub use duties::calls::versions::respond as answer_version;
-pub use duties::membership::ChangeError;
-pub use duties::membership::downgrade::DowngradeError;
-pub use duties::membership::ids::{cluster_id, member_id};
-pub use duties::repair::damage_advice;
-pub use duties::start::{Answer, Step};
-pub use duties::{AutoCompaction, DutySettings};
+pub use controllers::backups::LAST_UPLOAD;
+pub use controllers::calls::versions::respond as answer_version;
+pub use controllers::membership::ChangeError;
+pub use controllers::membership::downgrade::DowngradeError;
+pub use controllers::membership::ids::{cluster_id, member_id};
+pub use controllers::repair::damage_advice;
+pub use controllers::start::{Answer, Step};
+pub use controllers::{AutoCompaction, DutySettings};
 pub use engine::{Error, MAX_SHARDS, RaftStatus};
 pub use jobs::{Job, JobStatus, Jobs};
 pub use member::{Member, REQUEST_OVERHEAD};

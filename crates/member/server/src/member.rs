@@ -6,19 +6,19 @@ use std::time::{Duration, Instant};
 use api::etcdserverpb::ResponseHeader;
 use apply::{Alarms, Cluster, Shared};
 use backend::Backend;
-use duties::Phases;
-use duties::identity::SharedIdentity;
-use duties::joining::Joins;
-use duties::leadership::LeaderState;
-use duties::repair::Repairs;
-use duties::snapshots::Snapshots;
+use controllers::Phases;
+use controllers::identity::SharedIdentity;
+use controllers::joining::Joins;
+use controllers::leadership::LeaderState;
+use controllers::repair::Repairs;
+use controllers::snapshots::Snapshots;
 use engine::{Engine, Inbox, RaftStatus};
 use lease::Lessor;
-use moments::Moments;
 use mvcc::Store;
 use parking_lot::Mutex;
 use peer::Peers;
 use peer::client::Credentials;
+use time_index::Moments;
 
 use crate::access::auth_log::AuthLog;
 use crate::access::passwords::Passwords;
@@ -64,7 +64,7 @@ pub struct Member {
     pub(crate) compaction: Compaction,
     jobs: Jobs,
     memory: Memory,
-    threads: Arc<spread::Threads>,
+    threads: Arc<executor_pool::Threads>,
     metrics: Metrics,
     /// Produces this member's reports for the consoles of its peers.
     pub reports: crate::Reports,
@@ -114,7 +114,7 @@ impl Member {
             reports: crate::Reports::default(),
             jobs: Jobs::default(),
             memory,
-            threads: spread::Threads::new(config.shards),
+            threads: executor_pool::Threads::new(config.shards),
             metrics: Metrics::new(),
             passwords: Passwords::new(config.bcrypt_cost),
             defragmentations: Defragmentations::default(),
@@ -155,7 +155,7 @@ impl Member {
     }
 
     /// The threads that serve connections.
-    pub fn threads(&self) -> &Arc<spread::Threads> {
+    pub fn threads(&self) -> &Arc<executor_pool::Threads> {
         &self.threads
     }
 
@@ -288,7 +288,7 @@ impl Member {
 
     /// The time that the write-ahead log has waited for its disk, if that is longer than an election timeout.
     pub fn disk_silence(&self) -> Option<Duration> {
-        duties::leadership::stall(self).wal_hangs.then(|| self.leadership.wal_wait.waits(self.now()))
+        controllers::leadership::stall(self).wal_hangs.then(|| self.leadership.wal_wait.waits(self.now()))
     }
 
     /// The damage that this member has found in its data.
@@ -298,7 +298,7 @@ impl Member {
 
     /// True if this member has requested its repair, so that its removal is expected.
     pub fn awaits_repair(&self) -> bool {
-        duties::repair::is_requested(self)
+        controllers::repair::is_requested(self)
     }
 
     /// Whether the cluster was restored, and no key has changed since.
@@ -311,7 +311,7 @@ impl Member {
 
     /// True if this member is a learner.
     pub fn is_learner(&self) -> bool {
-        duties::membership::is_learner(&self.cluster(), self.id())
+        controllers::membership::is_learner(&self.cluster(), self.id())
     }
 
     /// Waits until the member begins to stop.

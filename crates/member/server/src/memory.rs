@@ -136,7 +136,7 @@ impl Memory {
                 }
                 clock.sleep(if is_ample { 10 * BUSY_INTERVAL } else { BUSY_INTERVAL }).await;
             };
-            clock::race(stale, duties::sleep_until_aligned_tick(clock, interval)).await;
+            clock::race(stale, controllers::sleep_until_aligned_tick(clock, interval)).await;
         }
     }
 
@@ -144,7 +144,7 @@ impl Memory {
     async fn follow_limit(&self, clock: &impl clock::Clock) {
         let mut logged = (0, 0);
         loop {
-            duties::sleep_until_aligned_tick(clock, CHECK_INTERVAL).await;
+            controllers::sleep_until_aligned_tick(clock, CHECK_INTERVAL).await;
             self.budget.refusals().tick(REFUSALS_KEPT);
             let limit = self.setting.bytes(read);
             if limit != self.limit() {

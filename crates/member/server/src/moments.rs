@@ -6,7 +6,7 @@ use std::io::{self, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 
-use moments::{Found, Journal, Write, time_text, unix_time};
+use time_index::{Found, Journal, Write, time_text, unix_time};
 
 use crate::background;
 use crate::bootstrap::or_warn;
@@ -87,7 +87,7 @@ fn save(member: &Member) {
     }
 }
 
-/// See [`moments::Moments::at`].
+/// See [`time_index::Moments::at`].
 ///
 /// # Errors
 /// This member does not know it. The message has the nearest times that it knows.
@@ -151,7 +151,7 @@ pub(crate) async fn monitor(member: &Arc<Member>) {
 /// Writes notes as they are made, and finds out when this member knows everything again.
 async fn observe(member: &Arc<Member>) {
     loop {
-        duties::sleep_until_aligned_tick(&**member, INTERVAL).await;
+        controllers::sleep_until_aligned_tick(&**member, INTERVAL).await;
         member.moments().note(unix_time());
         // Only a round trip shows a follower that no entries are on their way to it.
         let follows = !member.raft().is_leader() && member.raft().leader() != 0;

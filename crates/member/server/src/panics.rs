@@ -1,4 +1,4 @@
-//! Keeps a panic in [optional work](duties::optional) from ending the member, and reports it.
+//! Keeps a panic in [optional work](controllers::optional) from ending the member, and reports it.
 //!
 //! Such work may run Raft or apply entries on its way. A panic there ends the member whoever catches it (`engine/drive.rs`).
 

@@ -1,4 +1,4 @@
-//! The files and sockets of [`duties::repair`]: `repair.json`, the damaged data, and the peer port while no member runs.
+//! The files and sockets of [`controllers::repair`]: `repair.json`, the damaged data, and the peer port while no member runs.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -6,11 +6,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use backend::footprint::{self, Footprint};
+use controllers::joining::Condition;
+use controllers::repair::RepairFiles;
+use controllers::repair::record::{LastRepair, Obstacle, RepairRecord, Stage};
+use controllers::repair::rejoin::{self, RejoinError};
 use datadir::{Data, DataDir, Kept, Replacement};
-use duties::joining::Condition;
-use duties::repair::RepairFiles;
-use duties::repair::record::{LastRepair, Obstacle, RepairRecord, Stage};
-use duties::repair::rejoin::{self, RejoinError};
 use parking_lot::Mutex;
 use platform::SpaceGuard;
 use tls::Listener;
@@ -271,7 +271,7 @@ mod tests {
             assert!(last.former != 0 && record.cluster != 0 && !last.damage.is_empty(), "{record:?}");
             assert_eq!((record.peer_urls.len(), record.others.len(), record.voters), (1, 2, 3));
             assert_eq!(
-                duties::repair::record::request(&record, 7, None).member == last.former,
+                controllers::repair::record::request(&record, 7, None).member == last.former,
                 stage != Stage::Done
             );
             assert!(record.is_owed_vote(2), "a voter is missing");

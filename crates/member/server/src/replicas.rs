@@ -33,8 +33,8 @@ use std::io;
 use std::time::Duration;
 
 use api::cairnpb::{Promotion, Replica};
+use controllers::Latch;
 use datadir::ReplicaRecord;
-use duties::Latch;
 use parking_lot::Mutex;
 use replica::{Feed, Upstream};
 use tokio::sync::Semaphore;

@@ -92,7 +92,7 @@ fn leader_urls(member: &Member) -> (u64, Vec<String>) {
             .cluster()
             .members
             .get(&leader)
-            .map(|leader| duties::membership::urls_of(member, leader))
+            .map(|leader| controllers::membership::urls_of(member, leader))
             .unwrap_or_default(),
     )
 }
@@ -195,7 +195,7 @@ impl ServiceHost for Member {
     }
 
     fn as_replica(&self) -> Option<api::etcdserverpb::Member> {
-        let duties::DutySettings { name, peer_urls, client_urls, .. } = &self.config().duties;
+        let controllers::DutySettings { name, peer_urls, client_urls, .. } = &self.config().duties;
         self.replication.is_replica().then(|| api::etcdserverpb::Member {
             id: self.id(),
             name: name.clone(),

@@ -11,10 +11,10 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use backend::Closing;
-use duties::identity::SharedIdentity;
-use duties::scrub::Scrubber;
-use duties::startup::StoredMember;
-use duties::{DutyFailure, optional};
+use controllers::identity::SharedIdentity;
+use controllers::scrub::Scrubber;
+use controllers::startup::StoredMember;
+use controllers::{DutyFailure, optional};
 use engine::{Engine, Error, LogWriter, RequestId};
 use parking_lot::RwLock;
 use tokio::runtime::{Builder, Runtime};
@@ -163,7 +163,7 @@ impl Server {
             member.phases.identified.set();
             member.replication.feed.activate_at(applied.0);
         } else {
-            duties::resume(&*member, is_new);
+            controllers::resume(&*member, is_new);
         }
         if !forced && !is_replica {
             peer_events::connect(&member, &member.cluster(), &remotes);
@@ -275,7 +275,7 @@ impl Server {
         wait(replicas::dismiss(&member));
         // After a handover the other members are leaving too.
         if !crate::is_superseded(&member) {
-            wait(duties::leadership::hand_over(&*member));
+            wait(controllers::leadership::hand_over(&*member));
         }
         if let Some(send_away) = self.send_clients_away.take() {
             send_away();
@@ -470,8 +470,9 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
     let times = optional(host, "times of revisions", || moments::monitor(member));
     let memory = optional(host, "memory limit", || member.memory().monitor(host));
     if member.replication.is_replica() {
-        let history =
-            optional(host, "space of kept history", || duties::compaction::kept_history::monitor_space(host));
+        let history = optional(host, "space of kept history", || {
+            controllers::compaction::kept_history::monitor_space(host)
+        });
         let tasks = async { tokio::join!(free_space::monitor(member), times, history, memory) };
         tokio::select! {
             _ = tasks => return,
@@ -498,7 +499,7 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
         );
     };
     tokio::select! {
-        () = duties::run(host, fail) => {}
+        () = controllers::run(host, fail) => {}
         () = once_published => {}
         () = optional(host, "handover", || replicas::retirement::follow_successor(member)) => {}
         () = memory => {}

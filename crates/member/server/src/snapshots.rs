@@ -1,4 +1,4 @@
-//! The files of received snapshots, and the threads that transfer snapshots and backups. [`duties::snapshots`] has the design.
+//! The files of received snapshots, and the threads that transfer snapshots and backups. [`controllers::snapshots`] has the design.
 
 mod pieces;
 pub(crate) mod save;

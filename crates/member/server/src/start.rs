@@ -1,14 +1,14 @@
-//! Takes the steps of a start that [`duties::start`] decides, until the process can run.
+//! Takes the steps of a start that [`controllers::start`] decides, until the process can run.
 
 use std::pin::Pin;
 use std::time::Duration;
 
 use api::cairnpb::Promotion;
+use controllers::joining::removed;
+use controllers::start::{self, Answer, Directory, EtcdFolders, Flags, Step};
 use datadir::{
     Action, Condition, Contents, Data, DataDir, Listing, MemberState, Replacement, ReplicaStage as Stage,
 };
-use duties::joining::removed;
-use duties::start::{self, Answer, Directory, EtcdFolders, Flags, Step};
 use replica::Learned;
 
 use crate::bootstrap::own_backups::OwnBackups;
@@ -356,7 +356,7 @@ fn read(config: &Config) -> Result<(Directory, MemberState), StartError> {
         has_handed_over: state.role.handed_over.is_some(),
         was_forced: state.operations.forced_at.is_some(),
         must_raise: state.operations.raise.is_some(),
-        is_repairing: duties::repair::rejoin::is_repairing(config, &config.duties),
+        is_repairing: controllers::repair::rejoin::is_repairing(config, &config.duties),
         predecessor: removed::predecessor(&state, &config.duties.rejoin_token),
         former_sources,
     };

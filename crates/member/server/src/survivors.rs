@@ -1,4 +1,4 @@
-//! Finds the backups, members and replicas with which a forced start or a promotion compares its log. [`duties::recovery`] compares.
+//! Finds the backups, members and replicas with which a forced start or a promotion compares its log. [`controllers::recovery`] compares.
 
 pub(crate) mod backups;
 
@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use backup::{Parent, SavedLog};
-use duties::Signing;
-use duties::calls::{hashes, members};
-use duties::recovery::survivors::{Compared, Reach, Survivor, Tail};
+use controllers::Signing;
+use controllers::calls::{hashes, members};
+use controllers::recovery::survivors::{Compared, Reach, Survivor, Tail};
 use futures_util::future::join_all;
 use raft::{Entry, Index, Term};
 use replica::Link as _;

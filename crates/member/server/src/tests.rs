@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// A member with so many shards, whose mailboxes the tests read in place of runtime threads.
 fn config(directory: &Path, shards: usize) -> Config {
     Config {
-        duties: duties::DutySettings {
+        duties: controllers::DutySettings {
             // A long tick interval: a tick also runs raft, and would hide an input that was left unhandled.
             heartbeat: Duration::from_secs(3_600),
             election_timeout: Duration::from_secs(36_000),

@@ -5,9 +5,9 @@ use api::problems::Kind;
 
 use crate::member::Member;
 
-/// The [work that keeps failing](duties::waits), and what the peer and backup threads wait for. Each text ends with the next step.
+/// The [work that keeps failing](controllers::waits), and what the peer and backup threads wait for. Each text ends with the next step.
 pub fn waits(member: &Member) -> Vec<Problem> {
-    let mut waits = duties::waits::current(member);
+    let mut waits = controllers::waits::current(member);
     let (cluster, unregistered) = (member.cluster(), member.scheduled_backups.status().unregistered);
     for other in cluster.members.values().filter(|other| member.peers().active_since(other.id).is_some()) {
         let apply::Member { id, name, peer_urls, .. } = other;

@@ -160,7 +160,7 @@ fn a_password_locks_a_cluster_with_data_only_through_a_founder() {
     let (added, listener) = MemberSetup::new(directory.path(), "b");
     let url = added.url.clone();
     members[0]
-        .run(move |member| async move { duties::membership::add(&*member, &[url], true).await })
+        .run(move |member| async move { controllers::membership::add(&*member, &[url], true).await })
         .unwrap();
     let cluster = [members[0].setup.clone(), added.clone()];
     let start = |setup: &MemberSetup, listener, joins_otherwise| {

@@ -119,7 +119,7 @@ fn leases_are_renewed_although_a_member_with_a_stale_peer_url_is_elected() {
         RunningMember::start(&setup, TcpListener::bind("127.0.0.1:0").unwrap(), setup.config(&[])).unwrap();
     wait_until("it writes", || moved.put("k", "v").is_ok());
     members.push(moved);
-    duties::leadership::start_transfer(&**members[leader(&members)].member(), members[2].id());
+    controllers::leadership::start_transfer(&**members[leader(&members)].member(), members[2].id());
     // A write waits for the end of the transfer.
     wait_until("the transfer is over", || members[0].put("k", "w").is_ok());
     for running in &members {
@@ -157,9 +157,9 @@ fn a_refused_clone_stays_out_until_the_member_is_moved_to_it() {
     assert!(clone.member().peers().status().iter().all(|peer| peer.active_since.is_none()));
     wait_until("the member is moved", || {
         let urls = vec![place.url.clone()];
-        members[0]
-            .run(move |member| async move { duties::membership::update(&*member, id, &urls).await.is_ok() })
-            || !is_refused()
+        members[0].run(move |member| async move {
+            controllers::membership::update(&*member, id, &urls).await.is_ok()
+        }) || !is_refused()
     });
     wait_until("the clone is the member", || !is_refused() && clone.put("k", "v").is_ok());
     members.push(clone);

@@ -11,7 +11,7 @@ use crate::support::{
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest, RequestOp, TxnRequest};
 use api::membershippb::ClusterVersionSetRequest;
-use duties::membership::{self, MembershipHost as _};
+use controllers::membership::{self, MembershipHost as _};
 use raft::Term;
 use server::{ClusterState, Config, Error, StartError, cluster_id, member_id};
 use service::leases::leaders_time_to_live;
@@ -119,12 +119,12 @@ fn a_follower_that_stops_declines_the_leadership() {
     let at = leader(&members);
     let (leading, stopping, other) = (&members[at], &members[(at + 1) % 3], &members[(at + 2) % 3]);
     let term = leading.member().raft().term();
-    stopping.run(|member| async move { duties::leadership::hand_over(&*member).await });
+    stopping.run(|member| async move { controllers::leadership::hand_over(&*member).await });
     stopping.put("k", "v").unwrap();
-    duties::leadership::start_transfer(&**leading.member(), stopping.id());
+    controllers::leadership::start_transfer(&**leading.member(), stopping.id());
     // The read round passes through the follower after the request to campaign.
-    stopping.run(|member| async move { duties::LocalMember::linearize(&*member).await.unwrap() });
-    duties::leadership::start_transfer(&**leading.member(), other.id());
+    stopping.run(|member| async move { controllers::LocalMember::linearize(&*member).await.unwrap() });
+    controllers::leadership::start_transfer(&**leading.member(), other.id());
     wait_until("the other follower leads", || other.member().raft().is_leader());
     assert_eq!(other.member().raft().term(), term + 1);
     stop_all(members);
@@ -137,7 +137,7 @@ fn a_leader_hands_over_to_the_follower_that_does_not_stop() {
         let members = start_cluster(directory.path(), &["a", "b", "c"]);
         elect(&members, 0);
         for at in [stopping, 0] {
-            members[at].run(|member| async move { duties::leadership::hand_over(&*member).await });
+            members[at].run(|member| async move { controllers::leadership::hand_over(&*member).await });
         }
         assert_eq!(members[0].member().raft().leader(), members[3 - stopping].id());
         stop_all(members);
@@ -153,14 +153,17 @@ fn what_a_leader_has_found_out_is_void_under_the_next() {
     let at = leader(&members);
     let (term, next) = (members[at].member().raft().term(), members[(at + 1) % 3].id());
     wait_until("another one leads", || {
-        duties::leadership::start_transfer(&**members[leader(&members)].member(), next);
+        controllers::leadership::start_transfer(&**members[leader(&members)].member(), next);
         members[at].member().raft().leader() == next
     });
     let lowest = ClusterVersionSetRequest { ver: "3.0.0".to_owned() };
     let outcome = members[at].run(move |member| async move {
-        duties::LocalMember::commit(&*member, lowest, Some(Term(term))).await
+        controllers::LocalMember::commit(&*member, lowest, Some(Term(term))).await
     });
-    assert!(matches!(outcome, Err(duties::ProposalError::Failed(server::Error::NotLeader))), "{outcome:?}");
+    assert!(
+        matches!(outcome, Err(controllers::ProposalError::Failed(server::Error::NotLeader))),
+        "{outcome:?}"
+    );
     members[at].put("k", "v").unwrap();
     for running in &members {
         assert_eq!(version(running).as_deref(), Some(server::CLUSTER_VERSION));
@@ -177,7 +180,7 @@ fn leadership_is_transferred_to_the_given_member() {
         if members[at].id() == to {
             continue;
         }
-        duties::leadership::start_transfer(&**members[at].member(), to);
+        controllers::leadership::start_transfer(&**members[at].member(), to);
         for other in &members {
             wait_until("all follow the new one", || other.member().raft().leader() == to);
         }
@@ -207,7 +210,7 @@ fn no_forwarded_proposal_is_lost_during_a_transfer() {
         let to = rest[turn % 2].id();
         wait_until("it leads", || {
             // A new leader ignores a transfer that was requested before its election.
-            duties::leadership::start_transfer(&**members[leader(&members)].member(), to);
+            controllers::leadership::start_transfer(&**members[leader(&members)].member(), to);
             asked.member().raft().leader() == to
         });
     }
@@ -299,7 +302,7 @@ fn a_member_behind_the_log_gets_one_snapshot() {
     ] {
         assert!(samples(&members[0], name) > 0, "{name}: the log was let go of, so that was noted");
     }
-    let hash_limit = duties::calls::hashes::time_limit(&**back.member());
+    let hash_limit = controllers::calls::hashes::time_limit(&**back.member());
     assert!(hash_limit > back.member().config().request_timeout(), "it grows with the data");
     back.put("after", "1").unwrap();
     let hash = |running: &RunningMember| running.member().store().hash_kv(0).unwrap();
@@ -330,7 +333,8 @@ fn add_three_voters_at_once(after_leader: usize) {
     let ids: Vec<u64> = members.iter().map(RunningMember::id).collect();
     wait_until("all count each other as healthy", || {
         let is_healthy = |at: &RunningMember, id: u64| {
-            id == at.id() || at.member().connected_for(id).is_some_and(|time| time > duties::joining::HEALTHY)
+            id == at.id()
+                || at.member().connected_for(id).is_some_and(|time| time > controllers::joining::HEALTHY)
         };
         members.iter().all(|at| ids.iter().all(|id| is_healthy(at, *id)))
     });

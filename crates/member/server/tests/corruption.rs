@@ -11,7 +11,7 @@ use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
 use apply::Rejection;
 use backend::{Backend, Storage, Table, TableOp};
-use duties::corruption::copies::may_send_snapshot;
+use controllers::corruption::copies::may_send_snapshot;
 use prost::Message as _;
 use server::{ChangeError, Config};
 
@@ -194,7 +194,7 @@ fn the_alarm_names_member_0_until_a_majority_names_the_damaged_member_and_ends_w
         ready(&members);
         members[0].run(move |member| async move {
             let is_removed = || async {
-                let _ = duties::membership::remove(&*member, id).await;
+                let _ = controllers::membership::remove(&*member, id).await;
                 member.cluster().removed.contains(&id).then_some(())
             };
             wait_for("the damaged member is removed", is_removed).await;
@@ -223,8 +223,9 @@ fn data_that_are_in_dispute_are_not_copied_and_admit_no_member() {
     ready(&members);
     let add = |url: &str| {
         let urls = vec![url.to_owned()];
-        members[0]
-            .run(move |member| async move { duties::membership::add(&*member, &urls, true).await.map(drop) })
+        members[0].run(move |member| async move {
+            controllers::membership::add(&*member, &urls, true).await.map(drop)
+        })
     };
     let (d, listener) = MemberSetup::new(directory.path(), "d");
     wait_until("the learner is added", || {
@@ -249,7 +250,7 @@ fn without_an_alarm_only_a_member_that_a_majority_confirms_sends_a_snapshot() {
     ready(&members);
     let voters = members[0].member().cluster().voters();
     let third = voters.into_iter().find(|id| members.iter().all(|running| running.id() != *id)).unwrap();
-    let standing = |running: &RunningMember| duties::corruption::standing(&**running.member());
+    let standing = |running: &RunningMember| controllers::corruption::standing(&**running.member());
     let may_send = |running: &RunningMember| {
         running.run(move |member| async move { may_send_snapshot(&*member, third).await })
     };

@@ -13,7 +13,7 @@ use api::etcdserverpb::{
 };
 use backend::Backend;
 use bolt::digest::Digest;
-use duties::membership::downgrade;
+use controllers::membership::downgrade;
 use server::{Config, DowngradeError, Member, Piece, SavedPieces, Server};
 use tokio::sync::mpsc::unbounded_channel;
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
 use backend::{Backend, Storage};
-use duties::corruption::standing;
+use controllers::corruption::standing;
 
 use crate::support::{
     MemberSetup, RunningMember, elect, leader, restart, start_cluster, stop_all, wait_until, with_duties,

@@ -58,13 +58,14 @@ fn an_image_from_the_time_of_a_single_voter_stops_whatever_its_term() {
     let urls = vec![b.url.clone()];
     // A learner first: a second voter takes the quorum away, and its start then waits for a request timeout.
     members[0]
-        .run(move |member| async move { duties::membership::add(&*member, &urls, true).await.unwrap() });
+        .run(move |member| async move { controllers::membership::add(&*member, &urls, true).await.unwrap() });
     members.push(join(&b, listener, &[a.clone(), b.clone()]).unwrap());
     ready(&members);
     let id = members[1].id();
     wait_until("it is promoted", || {
-        members[0]
-            .run(move |member| async move { duties::membership::promote(&*member, id, None).await.is_ok() })
+        members[0].run(move |member| async move {
+            controllers::membership::promote(&*member, id, None).await.is_ok()
+        })
     });
     wait_until("it knows of its vote", || !members[1].member().is_learner());
     wait_until_acquainted(&members);

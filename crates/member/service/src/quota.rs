@@ -63,7 +63,7 @@ pub(crate) async fn check(host: &impl ServiceHost, cost: u64) -> Result<(), Erro
 }
 
 /// Removes kept history until `cost` bytes fit. False if they do not fit without it either. The write waits meanwhile, which
-/// happens only if writes have outrun `duties/compaction/kept_history.rs`.
+/// happens only if writes have outrun `controllers/compaction/kept_history.rs`.
 async fn make_room(host: &impl ServiceHost, cost: u64) -> Result<bool, Error> {
     let store = &host.shared().store;
     while floors::has_floors(host) {

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use admission::Budget;
 use bytes::Bytes;
-use go::page;
+use go_compat::page;
 use grpc::{ClientAddress, ClientCertificate, Services};
 use http::{Extensions, Method, Request, Response, StatusCode};
 use http_body_util::Full;
-use ports::{Client, GrpcRequest, OpenRequest, Reply, RequestBody, RequestHandler};
 use server::{GateCause, Member, OpenConnection, REQUEST_OVERHEAD};
 use tonic::body::Body;
+use transport::{Client, GrpcRequest, OpenRequest, Reply, RequestBody, RequestHandler};
 
 use crate::access::{self, Access};
 use crate::console;

@@ -7,14 +7,14 @@ use api::access::{Caller, Certificate, Port, Route};
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use go::page::TEXT;
-pub(crate) use go::page::{error, not_allowed, not_found, reply};
+use go_compat::page::TEXT;
+pub(crate) use go_compat::page::{error, not_allowed, not_found, reply};
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::Full;
-use ports::profile;
 use server::Member;
 use tonic::body::Body;
+use transport::profile;
 
 use crate::health;
 use crate::probes::{self, ProbeMetrics, ProbeResult};

@@ -1,6 +1,6 @@
 //! The web side of a member: the API as JSON, pages, and the ports that serve them beside gRPC.
 //!
-//! `ports` has the connections. It passes gRPC calls through here to `grpc`, and others to paths of this crate: `/v3/…`,
+//! `transport` has the connections. It passes gRPC calls through here to `grpc`, and others to paths of this crate: `/v3/…`,
 //! `/console/`, `/health`, `/livez`, `/readyz`, `/version`, `/metrics`, `/debug/vars`, `/debug/pprof/`.
 //!
 //! | module | contents |

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ports::{Connections, Dealer, Http2, Port, Protocols, TrafficCounters, queue};
 use serde::Deserialize;
 use server::{Member, Serving};
 use tls::Listener;
+use transport::{Connections, Dealer, Http2, Port, Protocols, TrafficCounters, queue};
 
 use crate::access::Access;
 use crate::answer::MemberAnswer;

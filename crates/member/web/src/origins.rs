@@ -16,7 +16,7 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderValue, Request};
 use parking_lot::Mutex;
-use ports::Client;
+use transport::Client;
 
 use crate::access::{self, Access, FETCH_SITE, Names, host_name};
 use crate::console;

@@ -317,7 +317,7 @@ async fn failures(channel: &Channel) {
 async fn learner(channel: &Channel, peer: SocketAddr) -> std::sync::mpsc::Sender<()> {
     let mut cluster = ClusterClient::new(channel.clone());
     cluster.member_promote(MemberPromoteRequest { id: 1 }).await.unwrap_err();
-    let listener = ports::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false).unwrap();
+    let listener = transport::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false).unwrap();
     let own = format!("http://{}", listener.local_addr().unwrap());
     cluster.member_add(MemberAddRequest { peer_ur_ls: vec![own], is_learner: true }).await.unwrap();
     let (stop, stopped) = std::sync::mpsc::channel::<()>();

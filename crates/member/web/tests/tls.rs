@@ -15,7 +15,6 @@ use api::etcdserverpb::{
 };
 use http::Uri;
 use hyper_util::rt::TokioIo;
-use ports::Http2;
 use server::Config;
 use tempfile::TempDir;
 use tests::authority::{Authority, Subject, replace};
@@ -24,6 +23,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
+use transport::Http2;
 use web::{Access, Listeners, Names};
 
 use crate::common::{TIMEOUT, config};
@@ -65,7 +65,7 @@ impl Ports {
             config.duties.initial_cluster.insert("absent".to_owned(), vec![url.to_owned()]);
             config.ready_timeout = Duration::from_secs(3600);
         }
-        let socket = ports::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false).unwrap();
+        let socket = transport::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false).unwrap();
         let address = socket.local_addr().unwrap();
         let mut client = self.more;
         client.push(Listener::tcp(socket, self.acceptor));
@@ -388,7 +388,7 @@ async fn ask_no_call(mut channel: Channel, path: &str) -> (u16, http::HeaderMap)
 fn grpc_and_http_may_have_listeners_of_their_own() {
     let certificates = Certificates::new();
     let either = || Acceptor { plain: true, tls: Some(certificates.server(false)) };
-    let socket = ports::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false).unwrap();
+    let socket = transport::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false).unwrap();
     let web = socket.local_addr().unwrap();
     let ports = Ports { http: vec![Listener::tcp(socket, either())], ..Ports::with(either()) };
     let stranger = certificates.client(None);
@@ -450,7 +450,7 @@ fn grpc_and_http_may_have_listeners_of_their_own() {
 
 /// A listener for metrics, and its address.
 fn metrics_port(acceptor: Acceptor) -> (Listener, SocketAddr) {
-    let socket = ports::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false).unwrap();
+    let socket = transport::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false).unwrap();
     let address = socket.local_addr().unwrap();
     (Listener::tcp(socket, acceptor), address)
 }

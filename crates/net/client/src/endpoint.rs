@@ -17,7 +17,7 @@ use tower::service_fn;
 
 use super::Settings;
 use super::connection::{Connection, Life, Observed};
-use go::system_words;
+use go_compat::system_words;
 
 /// The shortest time between two pings, as in Go's gRPC. Servers close connections with pings more often than every five
 /// seconds.

@@ -101,7 +101,7 @@ fn words(place: &str, is_secure: bool, error: &io::Error) -> String {
         _ if says("fatal alert") && (says("Certificate") || says("UnknownCA")) => {
             format!("{place} rejects the client certificate ({text}): check --cert and --key")
         }
-        _ => format!("{place} cannot be reached: {}", go::system_words(error)),
+        _ => format!("{place} cannot be reached: {}", go_compat::system_words(error)),
     }
 }
 

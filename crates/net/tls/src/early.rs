@@ -2,7 +2,7 @@
 //!
 //! A gRPC client sends calls to every endpoint that completes a handshake, so it must get none yet. Probes,
 //! browsers and Cairn's own commands are served. The ClientHello tells them apart by its protocols (ALPN), and
-//! stays unread. `ports` does the same for the handshake of HTTP/2.
+//! stays unread. `transport` does the same for the handshake of HTTP/2.
 
 use std::io;
 use std::time::Duration;

@@ -97,7 +97,7 @@ impl Jwt {
             options.iter().find(|(known, value)| *known == name && !value.is_empty()).map(|(_, value)| *value)
         };
         let ttl = given("ttl")
-            .map_or(Ok(TTL), |ttl| go::duration::parse(ttl).map(i128::from).map_err(|_| INVALID))?;
+            .map_or(Ok(TTL), |ttl| go_compat::duration::parse(ttl).map(i128::from).map_err(|_| INVALID))?;
         let file = |name: &str| given(name).map(|path| read(path).map_err(|_| INVALID)).transpose();
         let (public, private) = (file("pub-key")?, file("priv-key")?);
         let (public, private) = (public.filter(|key| !key.is_empty()), private.filter(|key| !key.is_empty()));

@@ -6,8 +6,8 @@ use backend::pace;
 use bolt::digest::Digest;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
-use moments::{Moment, periods};
 use raft::{Entry, SnapshotMeta};
+use time_index::{Moment, periods};
 
 use crate::catalog::{RECHECK, damage_note};
 use crate::checksum::Checksum;

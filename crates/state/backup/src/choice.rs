@@ -4,7 +4,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use moments::{Moment, time_text, unix_time};
+use time_index::{Moment, time_text, unix_time};
 
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog};

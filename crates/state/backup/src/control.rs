@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::problems::Kind;
-use moments::Moment;
 use parking_lot::Mutex;
+use time_index::Moment;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 

@@ -6,8 +6,8 @@
 
 use std::fmt;
 
-use moments::Moment;
 use serde::{Deserialize, Serialize};
+use time_index::Moment;
 
 use crate::retention::Retention;
 use crate::timeline::{Defects, Timeline};

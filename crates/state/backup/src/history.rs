@@ -5,7 +5,7 @@
 //! each increment once, and few of the full backups.
 
 use apply::Shared;
-use moments::{Moment, time_text};
+use time_index::{Moment, time_text};
 
 use crate::archive::Archive;
 use crate::catalog::Catalog;

@@ -4,9 +4,9 @@
 //! It is written in pieces, since concatenated messages are read as one.
 
 use bytes::Bytes;
-use moments::{Moment, Span};
 use prost::Message;
 use raft::{Entry, Index, Term};
+use time_index::{Moment, Span};
 
 /// The version of the message.
 const FORMAT: u32 = 1;

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use moments::{Moment, Period, RESOLUTION, Span};
+use time_index::{Moment, Period, RESOLUTION, Span};
 
 use crate::archive::Archive;
 use crate::catalog::Entry;
@@ -94,7 +94,7 @@ pub(crate) fn last_time(timeline: &Timeline) -> Option<i64> {
     parts.filter(|part| part.stored.is_none()).map(|part| part.time).max()
 }
 
-/// As [`moments::ClockHistory::admits`], for increments that have no periods.
+/// As [`time_index::ClockHistory::admits`], for increments that have no periods.
 pub(crate) fn is_plausible(span: &Span, parts: &[&Part]) -> bool {
     parts.iter().filter(|part| part.periods.is_empty()).all(|part| {
         let is_earlier = part.revision < span.revision;

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use moments::unix_time;
+use time_index::unix_time;
 
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog, RECHECK};

@@ -19,9 +19,9 @@
 pub(crate) use base16ct::lower::encode_string as hex;
 use bolt::digest::Digest;
 pub use datadir::{BackupId as Id, Parent};
-use moments::{Moment, Period, Span};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use time_index::{Moment, Period, Span};
 
 use crate::error::Error;
 use crate::gaps::Gap;

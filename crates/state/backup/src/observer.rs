@@ -5,9 +5,9 @@ use api::etcdserverpb::InternalRaftRequest;
 use api::raft_request;
 use apply::{Applied, Shared};
 use bytes::Bytes;
-use moments::Moment;
 use mvcc::{Events, Store};
 use raft::Entry;
+use time_index::Moment;
 
 use crate::error::Error;
 use crate::manifest::Part;

@@ -10,7 +10,7 @@
 //! | `--backup-key-file` | writes no data if any of these is encrypted or has a key |
 //!
 //! `--backup-key-file=none` ends the encryption only once all members have started with it, so one stale machine leaks nothing.
-//! A key cannot be inherited, so such a leader passes the leadership on (`duties/leadership/placement.rs`).
+//! A key cannot be inherited, so such a leader passes the leadership on (`controllers/leadership/placement.rs`).
 
 use apply::backups::{Flags, KeyFlag, Policy, Record};
 use serde::{Deserialize, Serialize};

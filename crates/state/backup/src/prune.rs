@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 
-use moments::Moment;
+use time_index::Moment;
 
 use crate::archive::Archive;
 use crate::catalog::{

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use moments::Moment;
+use time_index::Moment;
 
 use crate::archive::Archive;
 use crate::catalog::Catalog;

@@ -19,11 +19,11 @@ use backend::pace;
 use backend::{Backend, Incoming, Receiving, Storage};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use moments::Moment;
 use mvcc::{HashKv, IndexedRows, ProgressState};
 use platform::SpaceGuard;
 use raft::{ConfState, Entry, Index, SnapshotMeta, Term};
 use tempfile::{NamedTempFile, TempDir};
+use time_index::Moment;
 
 use crate::archive::Archive;
 use crate::changes::{Changes, Summary};

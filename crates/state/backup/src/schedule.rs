@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use chrono::{DateTime, Local};
 use croner::Cron;
-use go::duration::{SECOND, parse_with_days};
+use go_compat::duration::{SECOND, parse_with_days};
 
 use crate::error::Error;
 

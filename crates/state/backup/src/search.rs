@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use moments::{Moment, time_text, unix_time};
+use time_index::{Moment, time_text, unix_time};
 use tokio::time::sleep;
 
 use crate::archive::Archive;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
-use moments::Moment;
+use time_index::Moment;
 
 use crate::ancestry;
 use crate::archive::Archive;

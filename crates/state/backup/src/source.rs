@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use apply::backups::Change;
 use apply::{Cluster, Published};
-use moments::Moments;
 use raft::{Entry, EntryKind, Index, Term};
+use time_index::Moments;
 
 use crate::archive::{Archive, Taken};
 use crate::attempts::Job;

@@ -16,8 +16,8 @@ use std::cmp::Reverse;
 use std::pin::pin;
 
 use futures_util::TryStreamExt as _;
-use moments::Moment;
 use serde::{Deserialize, Serialize};
+use time_index::Moment;
 
 use crate::archive::Archive;
 use crate::error::Error;

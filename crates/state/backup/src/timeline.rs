@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use moments::{Moment, time_text};
+use time_index::{Moment, time_text};
 
 use crate::catalog::Entry;
 use crate::manifest::{Full, Id, Manifest, Part};

@@ -5,7 +5,7 @@
 
 use std::cell::OnceCell;
 
-use moments::{ClockHistory, Moment, Period, RESOLUTION, Span, time_text, unix_time};
+use time_index::{ClockHistory, Moment, Period, RESOLUTION, Span, time_text, unix_time};
 
 use crate::archive::Archive;
 use crate::error::Error;

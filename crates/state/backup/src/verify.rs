@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use moments::time_text;
 use mvcc::HashKv;
+use time_index::time_text;
 
 use crate::archive::Archive;
 use crate::catalog::{Catalog, damage_note};

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clock::Backoff;
-use moments::Moment;
+use time_index::Moment;
 use tokio::time::Instant;
 
 pub use self::stop::{SILENCE, Unsaved};

@@ -8,7 +8,7 @@ use api::etcdserverpb::PutRequest;
 use api::key_range::KeyRange;
 use backup::{Catalog, Retention, Until};
 use futures_util::FutureExt as _;
-use moments::time_text;
+use time_index::time_text;
 
 use crate::cluster::Cluster;
 use crate::{BEGIN, Calendar, DAY, DAYS, HOUR, Load};

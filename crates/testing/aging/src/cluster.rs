@@ -12,7 +12,7 @@ use api::raft_request::Command;
 use apply::StateChange;
 use apply::tenancy::TenancyChange;
 use backup::Source as _;
-use duties::compaction::kept_history;
+use controllers::compaction::kept_history;
 use lease::LeaseId;
 use testkit::Random;
 

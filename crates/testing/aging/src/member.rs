@@ -8,12 +8,12 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use backup::{Archive, Beginning, Control, Plan, Room, Route, Source, Taken};
-use duties::compaction::auto_compaction::Schedule;
-use duties::{AutoCompaction, backups};
-use moments::{Journal, Moments, Write};
+use controllers::compaction::auto_compaction::Schedule;
+use controllers::{AutoCompaction, backups};
 use parking_lot::Mutex;
 use raft::{Entry, Index, Term};
 use testkit::Random;
+use time_index::{Journal, Moments, Write};
 
 use crate::checks::AUTO_COMPACTIONS;
 use crate::state::{State, seconds};

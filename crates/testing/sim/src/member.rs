@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use apply::snapshot::Installed;
 use apply::{Failure, Machine, Shared};
-use duties::startup::{self, StoredMember};
+use controllers::startup::{self, StoredMember};
 use engine::{
     AppliedEntry, Engine, Error, FlushPolicy, Flusher, Host, Leadership, LogWriter, Parts, Pause, Settings,
     Synced,

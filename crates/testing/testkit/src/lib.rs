@@ -19,7 +19,7 @@ mod wait;
 
 pub use corpus::corpus;
 pub use etcd::{Etcd, etcd_binaries, etcd_directory, output};
-pub use rig::{
+pub use process_harness::{
     Distance, Launch, Link, Links, Member, Port, Process, Random, Signal, TIMEOUT, agreed_leader,
     member_flags, signal,
 };

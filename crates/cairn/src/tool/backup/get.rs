@@ -20,7 +20,7 @@ pub(super) fn get(call: &Call) -> Result<String, Failure> {
     if is_set("raw") && (is_json || ["prefix", "keys-only", "yaml"].into_iter().any(is_set)) {
         return Err(Failure::args("--raw cannot be combined with --prefix, --keys-only, --yaml or -w json"));
     }
-    let bytes = go::text::bytes(key);
+    let bytes = go_compat::text::bytes(key);
     let range = if is_set("prefix") { KeyRange::prefix(&bytes) } else { KeyRange::Key(bytes) };
     let (wanted, store) = (wanted(call)?, store(call)?);
     let (cluster, state, pairs) = block_on(async || {
@@ -44,7 +44,7 @@ pub(super) fn get(call: &Call) -> Result<String, Failure> {
     };
     match written.and_then(|()| stdout.flush()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-            Err(Failure::from(format!("write standard output: {}", go::system_words(&error))))
+            Err(Failure::from(format!("write standard output: {}", go_compat::system_words(&error))))
         }
         _ => Ok(String::new()),
     }

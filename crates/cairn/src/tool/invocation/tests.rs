@@ -10,8 +10,8 @@
 //! - `--prefix` is a switch of some commands and has a value in others, so before a command that value needs `=`.
 #![allow(clippy::unwrap_used)]
 
-use go::command::known;
-use go::flags::Kind as CommandKind;
+use go_compat::command::known;
+use go_compat::flags::Kind as CommandKind;
 use settings::config::load::{System, Verdict, load};
 use settings::flags::{FLAGS, Flag, IGNORED, Kind};
 use testkit::{Random, seeds};

@@ -6,8 +6,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use judge::edn::string;
-use rig::Random;
+use history_checker::edn::string;
+use process_harness::Random;
 use tokio::time::{sleep, timeout};
 
 use super::{Nemesis, POLL};

@@ -1,7 +1,7 @@
 //! Chooses the servers and the links that a fault hits, among those that other faults have left.
 
 use anyhow::{Context as _, Result, ensure};
-use rig::Random;
+use process_harness::Random;
 
 use super::Nemesis;
 use crate::schedule::Fault;

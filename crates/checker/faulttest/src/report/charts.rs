@@ -1,6 +1,6 @@
 //! Latency and throughput over time, as one SVG with the faults as bands.
 
-use judge::{Interval, Judgment, seconds};
+use history_checker::{Interval, Judgment, seconds};
 
 use super::escape;
 use crate::schedule::Fault;
@@ -37,7 +37,7 @@ struct Point {
 }
 
 pub(super) fn draw(judgment: &Judgment) -> String {
-    let length = judgment.journal.stopped.max(judge::SECOND);
+    let length = judgment.journal.stopped.max(history_checker::SECOND);
     let x = |time: u64| LEFT + (RIGHT - LEFT) * time.min(length) as f64 / length as f64;
     let points = points(judgment, length, x);
     let mut svg = bands(judgment, x);
@@ -62,10 +62,12 @@ pub(super) fn draw(judgment: &Judgment) -> String {
     svg += &line("main", THROUGHPUT_TOP, &points, |point| Some(point.responses / step / 4.0));
     svg += &legend(THROUGHPUT_TOP - 6.0, "Operations per second", "answered", "errors and timeouts");
 
-    for second in (0..=length / judge::SECOND).step_by(round_up((seconds(length) / 13.0).max(1.0)) as usize) {
+    for second in
+        (0..=length / history_checker::SECOND).step_by(round_up((seconds(length) / 13.0).max(1.0)) as usize)
+    {
         svg += &format!(
             "<text x={:.1} y={} text-anchor=middle>{second} s</text>",
-            x(second * judge::SECOND),
+            x(second * history_checker::SECOND),
             BOTTOM + 22.0
         );
     }

@@ -8,8 +8,8 @@ use api::etcdserverpb::RangeRequest;
 use api::etcdserverpb::compare::TargetUnion::ModRevision;
 use api::etcdserverpb::request_op::Request::{RequestPut, RequestRange};
 use client::Error;
-use judge::Workload;
-use judge::edn::vector;
+use history_checker::Workload;
+use history_checker::edn::vector;
 
 use super::Round;
 use crate::requests::{equals, found, get, put, txn};

@@ -6,8 +6,8 @@ use api::etcdserverpb::RangeRequest;
 use api::etcdserverpb::compare::TargetUnion::ModRevision;
 use api::etcdserverpb::request_op::Request::{RequestDeleteRange, RequestPut, RequestRange};
 use api::mvccpb::KeyValue;
-use judge::Workload;
-use judge::edn::{optional, vector};
+use history_checker::Workload;
+use history_checker::edn::{optional, vector};
 
 use super::Round;
 use crate::requests::{delete, equals, found, get, list, number, put, revision, txn};

@@ -6,7 +6,7 @@ use api::etcdserverpb::{
 };
 use client::Error;
 use futures_util::{StreamExt as _, stream};
-use judge::Workload;
+use history_checker::Workload;
 use tokio::time::timeout;
 
 use super::{Round, set};

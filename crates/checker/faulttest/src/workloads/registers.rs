@@ -3,8 +3,8 @@
 use api::etcdserverpb::RangeRequest;
 use api::etcdserverpb::compare::TargetUnion;
 use api::etcdserverpb::request_op::Request::RequestPut;
-use judge::Workload;
-use judge::edn::optional;
+use history_checker::Workload;
+use history_checker::edn::optional;
 
 use super::Round;
 use crate::requests::{delete, equals, get, number, put, txn};

@@ -1,8 +1,8 @@
 //! Jepsen's set: each element is a key of its own, and all of them are read again after the last fault.
 
 use api::etcdserverpb::RangeRequest;
-use judge::Workload;
-use judge::edn::vector;
+use history_checker::Workload;
+use history_checker::edn::vector;
 use tokio::time::{Duration, Instant, sleep};
 
 use super::Round;

@@ -16,8 +16,8 @@ use api::v3lockpb::{LockRequest, UnlockRequest};
 use bytes::Bytes;
 use client::Error;
 use futures_util::stream;
-use judge::Workload;
-use judge::edn::{optional, vector};
+use history_checker::Workload;
+use history_checker::edn::{optional, vector};
 use tokio::time::{Instant, timeout_at};
 
 use super::Round;

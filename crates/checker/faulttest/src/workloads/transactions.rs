@@ -4,8 +4,8 @@ use api::etcdserverpb::RangeRequest;
 use api::etcdserverpb::ResponseOp;
 use api::etcdserverpb::request_op::Request::{RequestPut, RequestRange};
 use api::etcdserverpb::response_op::Response::ResponseRange;
-use judge::Workload;
-use judge::edn::vector;
+use history_checker::Workload;
+use history_checker::edn::vector;
 
 use super::Round;
 use crate::requests::{get, number, put, revision, txn};

@@ -11,8 +11,8 @@ use api::etcdserverpb::{
 use api::mvccpb::event::EventType;
 use client::{Answers, Error};
 use futures_util::stream;
-use judge::Workload;
-use judge::edn::vector;
+use history_checker::Workload;
+use history_checker::edn::vector;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 

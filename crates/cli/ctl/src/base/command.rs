@@ -2,13 +2,13 @@
 
 use std::pin::Pin;
 
-use go::flags::Flags;
+use go_compat::flags::Flags;
 
 use super::failure::Failure;
 use super::flags::{CONNECTION, GLOBAL};
 
 /// A command, or a family of commands.
-pub type Command = go::command::Command<Run>;
+pub type Command = go_compat::command::Command<Run>;
 
 type Task = Pin<Box<dyn Future<Output = Result<(), Failure>>>>;
 

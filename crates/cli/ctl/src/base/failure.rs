@@ -81,6 +81,6 @@ impl From<backup::Error> for Failure {
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
-        Failure::new(ERROR, go::system_words(&error))
+        Failure::new(ERROR, go_compat::system_words(&error))
     }
 }

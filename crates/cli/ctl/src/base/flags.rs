@@ -1,10 +1,10 @@
 //! The flags that commands share, and constructors for flags.
 
-use go::flags::{Flag, Flags, Kind};
+use go_compat::flags::{Flag, Flags, Kind};
 
 use super::failure::Failure;
 
-pub(crate) use go::flags::{flag, switch, text};
+pub(crate) use go_compat::flags::{flag, switch, text};
 
 pub(crate) const fn int(name: &'static str, help: &'static str) -> Flag {
     flag(name, Kind::Int, "0", help)

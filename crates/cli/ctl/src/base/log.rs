@@ -1,7 +1,7 @@
 //! Log lines in the format of etcd's client: JSON on standard error.
 
 use chrono::{SecondsFormat, Utc};
-use go::json_string;
+use go_compat::json_string;
 
 /// The value of a field.
 #[derive(Clone, Copy)]

@@ -11,7 +11,7 @@ mod table;
 use std::io::{self, Write as _};
 
 use api::etcdserverpb::*;
-use go::flags::Flags;
+use go_compat::flags::Flags;
 use prost::Message as _;
 
 use super::failure::{BAD_FEATURE, Failure, NO_READER};

@@ -3,7 +3,7 @@
 //! The parser takes an empty value for a flag that was left out, and keeps only the last value of a repeated flag. With these
 //! flags, a command would then quietly work on something else than was meant.
 
-use go::flags::Flags;
+use go_compat::flags::Flags;
 
 use super::failure::Failure;
 

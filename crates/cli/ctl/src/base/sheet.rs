@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use chrono::{DateTime, Local};
-use go::quote;
+use go_compat::quote;
 pub(crate) use tty::{one_line as name, printable};
 
 use super::failure::{BAD_FEATURE, Failure};

@@ -1,6 +1,6 @@
 //! Command lines that are printed to be pasted into a shell.
 
-use go::flags::Flags;
+use go_compat::flags::Flags;
 pub(crate) use tty::shell::word;
 
 /// The flags on a command line that another command needs to connect in the same way, each after a space. Passwords and tokens are
@@ -30,7 +30,7 @@ pub(crate) fn connection_flags(flags: &Flags) -> String {
             }
             value => value,
         };
-        format!(" --{name}={}", word(&go::text::bytes(value)))
+        format!(" --{name}={}", word(&go_compat::text::bytes(value)))
     };
     NAMES.into_iter().filter(|name| flags.is_given(name)).map(flag).collect()
 }

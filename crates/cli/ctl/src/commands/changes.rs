@@ -5,7 +5,7 @@ mod history;
 mod log;
 mod undo;
 
-use go::flags::{Flag, Kind};
+use go_compat::flags::{Flag, Kind};
 
 use crate::base::command::{Command, Run, group};
 use crate::base::flags::{AT, RAW, SHOW_SECRETS, flag, int, short, switch, text};

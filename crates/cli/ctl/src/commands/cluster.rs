@@ -17,7 +17,7 @@ mod tenant;
 mod top;
 mod usage;
 
-use go::flags::Kind;
+use go_compat::flags::Kind;
 
 use crate::base::command::{Command, Run, group};
 use crate::base::flags::{flag, switch, text};

@@ -20,7 +20,7 @@ mod txn;
 mod user;
 pub(crate) mod watch;
 
-use go::flags::{Flag, Kind};
+use go_compat::flags::{Flag, Kind};
 
 use crate::base::command::{Call, Command, Run};
 use crate::base::failure::Failure;
@@ -627,7 +627,7 @@ async fn version(_: Call) -> Result<(), Failure> {
 
 async fn options(call: Call) -> Result<(), Failure> {
     let flags: Vec<&Flag> = call.root.shared.iter().collect();
-    let flags = go::flags::usages(&flags, None);
+    let flags = go_compat::flags::usages(&flags, None);
     crate::base::output::text(&format!("The following options can be passed to any command:\n\n{flags}"))
 }
 

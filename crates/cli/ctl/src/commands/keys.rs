@@ -9,7 +9,7 @@ mod list;
 mod meter;
 
 use api::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
-use go::flags::{Flag, Kind};
+use go_compat::flags::{Flag, Kind};
 
 use super::etcdctl::{kv, watch};
 use crate::base::command::{Call, Command, Run, group};

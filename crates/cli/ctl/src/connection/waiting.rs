@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use api::etcdserverpb::StatusRequest;
 use futures_util::future::{join_all, select_ok};
-use go::show_duration;
+use go_compat::show_duration;
 use tokio::time::sleep;
 
 use super::link::silence;

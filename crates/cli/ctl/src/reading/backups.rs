@@ -1,7 +1,7 @@
 //! The flags with which `log` and `undo` read scheduled backups.
 
 use backup::{Error, Id, Keys, Objects, Store};
-use go::text;
+use go_compat::text;
 
 use crate::base::command::Call;
 use crate::base::failure::Failure;

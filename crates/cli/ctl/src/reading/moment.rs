@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use api::cairnpb::{DiffRequest, Difference, MomentRequest, MomentResponse, OverviewRequest};
-use when::Time;
+use timespec::Time;
 
 use crate::base::client::Error;
 use crate::base::command::Call;
@@ -126,7 +126,7 @@ impl<'a> Typed<'a> {
             Some(_) => return Err(Failure::args(format!("--{flag}: revisions begin at 1"))),
             None => {}
         }
-        let time = when::parse(text, now).map_err(|error| Failure::args(format!("--{flag}: {error}")))?;
+        let time = timespec::parse(text, now).map_err(|error| Failure::args(format!("--{flag}: {error}")))?;
         if time.seconds > now {
             return Err(Failure::args(format!("--{flag} {text:?} means {time}, which is in the future")));
         }

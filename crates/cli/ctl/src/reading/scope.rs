@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use api::cairnpb::{Difference, Tenant, UsageRequest};
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
-use go::text;
+use go_compat::text;
 use kubernetes::{Container, Path, ROOT, Selection};
 
 use super::roots::{self, Versions};

@@ -20,7 +20,7 @@ use api::etcdserverpb::{
 };
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
-use go::flags::Flags;
+use go_compat::flags::Flags;
 use prost::Message as _;
 use prost::encoding::{self, WireType};
 

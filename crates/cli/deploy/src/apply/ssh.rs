@@ -165,7 +165,7 @@ impl Pipes {
             .as_mut()
             .ok_or("the connection is closed")?
             .write_all(bytes)
-            .map_err(|error| go::system_words(&error))
+            .map_err(|error| go_compat::system_words(&error))
     }
 
     /// The next mark, and the text before it.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use ctl::{Call, Command, Failure, Run};
-use go::flags::{Flag, Kind, flag, switch, text};
+use go_compat::flags::{Flag, Kind, flag, switch, text};
 use tls::Holder;
 
 use super::record::{Entry, Owner, Record};
@@ -192,7 +192,7 @@ fn table(record: &Record, entries: &[Entry]) -> String {
         };
         let names =
             Vec::from_iter(entry.owners.iter().map(Owner::name)).join(",").replace(char::is_control, "?");
-        let expires = when::Time::local(entry.expires).date();
+        let expires = timespec::Time::local(entry.expires).date();
         vec![names, kind.to_owned(), record.state(entry).to_owned(), expires, entry.serial.clone()]
     };
     let mut rows = Vec::from_iter(entries.iter().map(row));

@@ -14,9 +14,9 @@ use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
-use ports::Lag;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
+use transport::Lag;
 
 use super::feed::{End, Taken};
 use super::feeds::{Check, Feeds, Subscription};

@@ -27,9 +27,9 @@ pub struct Directories {
 }
 
 impl Directories {
-    /// The values of the flags, which may be empty, with their bytes as in [`go::text`].
+    /// The values of the flags, which may be empty, with their bytes as in [`go_compat::text`].
     pub(super) fn written(data: &str, wal: &str, name: &str) -> Self {
-        let path = |text: &str| PathBuf::from(OsStr::from_bytes(&go::text::bytes(text)));
+        let path = |text: &str| PathBuf::from(OsStr::from_bytes(&go_compat::text::bytes(text)));
         Directories {
             data: if data.is_empty() { path(&format!("{name}.etcd")) } else { path(data) },
             wal: (!wal.is_empty()).then(|| path(wal)),

@@ -145,8 +145,9 @@ impl<'a> Container<'a> {
     fn password(&self, setup: PasswordSetup) -> Result<Option<RootPassword>, String> {
         let password = match self.variable(PASSWORD_FILE) {
             Some(path) => {
-                let bytes = (self.system.read)(Path::new(path))
-                    .map_err(|error| format!("{PASSWORD_FILE}: open {path}: {}", go::system_words(&error)))?;
+                let bytes = (self.system.read)(Path::new(path)).map_err(|error| {
+                    format!("{PASSWORD_FILE}: open {path}: {}", go_compat::system_words(&error))
+                })?;
                 Some(String::from_utf8_lossy(&bytes).into_owned())
             }
             None => self.env.iter().find(|(name, _)| name == PASSWORD).map(|(_, value)| value.clone()),

@@ -38,7 +38,7 @@ pub(super) fn of(settled: &Given, auto_compaction: AutoCompaction) -> FlagValues
     let setting = |flag: &Flag| {
         let value = match (flag.name, auto_compaction) {
             ("auto-compaction-retention", AutoCompaction::Off) => "0".to_owned(),
-            ("auto-compaction-retention", AutoCompaction::Periodic(time)) => go::show_duration(time),
+            ("auto-compaction-retention", AutoCompaction::Periodic(time)) => go_compat::show_duration(time),
             ("auto-compaction-retention", AutoCompaction::Revision(count)) => count.to_string(),
             _ => shown(flag, settled.value(flag)),
         };
@@ -76,7 +76,7 @@ fn shown(flag: &Flag, value: Value) -> String {
     let parts = match value {
         Value::Bool(value) => return value.to_string(),
         Value::Number(value) => return value.to_string(),
-        Value::Nanos(nanos) => return go::duration::show(nanos),
+        Value::Nanos(nanos) => return go_compat::duration::show(nanos),
         Value::Text(text) if flag.name == "auth-token" => return token_type(&text),
         Value::Text(text) if flag.name == "feature-gates" => {
             let mut switched = gates::parse(&text).unwrap_or_default();

@@ -165,7 +165,7 @@ fn from_sources(
         Source::CommandLine
     } else {
         let bytes = (system.read)(Path::new(&file))
-            .map_err(|error| format!("open {file}: {}", go::system_words(&error)))?;
+            .map_err(|error| format!("open {file}: {}", go_compat::system_words(&error)))?;
         let of_file = yaml::read(&file, &bytes, notes)?;
         given = with_protections(of_file, &given, env, notes);
         strays::remove_keys(&mut given, notes);

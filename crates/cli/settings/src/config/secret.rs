@@ -46,7 +46,7 @@ pub fn read(
         }
         (None, path) => {
             let bytes = (system.read)(Path::new(path)).map_err(|error| {
-                Invalid::new([FILE], format!("--{FILE}: open {path}: {}", go::system_words(&error)))
+                Invalid::new([FILE], format!("--{FILE}: open {path}: {}", go_compat::system_words(&error)))
             })?;
             let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
             parse(&text, &format!("--{FILE}: {path}")).map_err(Invalid::of(FILE))

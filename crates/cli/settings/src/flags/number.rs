@@ -61,7 +61,7 @@ pub(crate) fn boolean(text: &str) -> Result<bool, &'static str> {
 /// # Errors
 /// etcd's message.
 pub(crate) fn duration(text: &str) -> Result<i64, &'static str> {
-    go::duration::parse(text).map_err(|_| SYNTAX)
+    go_compat::duration::parse(text).map_err(|_| SYNTAX)
 }
 
 #[cfg(test)]

@@ -12,11 +12,11 @@ use api::cairnpb::request_group::Reason;
 use api::cairnpb::{Activity, RequestGroup, Requester, TimedRequest};
 use bytes::Bytes;
 use http::HeaderMap;
-use ports::calls::code_name;
 use server::Member;
 use service::CallDetails;
 use service::operations::{KeyOperation, OperationKind};
 use tonic::{Code, Status};
+use transport::calls::code_name;
 
 use super::SLOWEST_PER_SLICE;
 use super::stages::StageTimes;

@@ -1,4 +1,4 @@
-//! The `Log` RPC: the entries of [`changes`], with the times and the authors that members and replicas remember.
+//! The `Log` RPC: the entries of [`change_log`], with the times and the authors that members and replicas remember.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ pub(crate) async fn log(
     if request.to_revision > current {
         return Err(status::etcd(Etcd::FutureRev));
     }
-    let read = move || changes::page(&store, &request, current, (limit(request.limit), ANSWER));
+    let read = move || change_log::page(&store, &request, current, (limit(request.limit), ANSWER));
     let mut response = apart(&flow, read).await?.map_err(status::store)?;
     for entry in &mut response.entries {
         entry.time = member.moments().written(entry.revision).unwrap_or(0);

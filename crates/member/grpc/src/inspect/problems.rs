@@ -52,7 +52,7 @@ pub(super) fn of(member: &Member, overview: &OverviewResponse) -> Vec<Problem> {
     }
     found.add(Kind::RestoreWouldFail, member.scheduled_backups.forecast(member));
     found.0.extend(server::backup_problems(member));
-    if let Some(other) = duties::RepairHost::repairs(member).other_member_list() {
+    if let Some(other) = controllers::RepairHost::repairs(member).other_member_list() {
         problems::advise_no_replacement(&mut found.0);
         let fact = format!(
             "Member {other} and this member have different member lists, so they may disagree about the quorum."
@@ -160,8 +160,8 @@ fn authentication(member: &Member, _: &OverviewResponse, found: &mut Found) {
 fn credentials(member: &Member, _: &OverviewResponse, found: &mut Found) {
     let settings = &member.config().duties;
     let needs_peers = settings.auto_replace || member.cluster().members.len() > 1;
-    if needs_peers && duties::calls::lacks_credential(member) {
-        let lack = match duties::RepairHost::certificate(member) {
+    if needs_peers && controllers::calls::lacks_credential(member) {
+        let lack = match controllers::RepairHost::certificate(member) {
             api::access::Certificate::Client => {
                 "the members' certificates could be a client's: one CA signs both, and they are not valid for \
                  servers or name no host"
@@ -282,7 +282,7 @@ fn about_restored_alarm(who: &str, origin: &str) -> Problem {
 
 /// The differences that this member has found without an alarm.
 fn about_standing(member: &Member) -> Vec<Problem> {
-    let standing = duties::corruption::standing(member);
+    let standing = controllers::corruption::standing(member);
     if standing.is_outvoted {
         return vec![about_other_data(member, member.id(), ", so it serves no keys")];
     }
@@ -307,7 +307,7 @@ fn about_standing(member: &Member) -> Vec<Problem> {
 /// A majority has outvoted this member, so its removal loses nothing. But that would keep it from repairing itself.
 fn about_other_data(member: &Member, id: u64, consequence: &str) -> Problem {
     let fact = format!("Member {} has different data from the other members{consequence}.", name(member, id));
-    let removal = duties::joining::removal(&member.cluster(), id);
+    let removal = controllers::joining::removal(&member.cluster(), id);
     let by_hand = format!("run {removal}, and add the member again with an empty data directory");
     let problem = Kind::DataDiffers.with(fact).about(name(member, id));
     match member.config().duties.auto_repair {
@@ -403,7 +403,7 @@ fn about_peer(member: &Member, overview: &OverviewResponse, peer: &Peer) -> Opti
             _ => format!(
                 " If it is gone for good, run {}, so that a new machine can join. If you set up the \
                  cluster with `cairn init`, run `cairn init --remove HOST` and `cairn apply` instead.",
-                duties::joining::removal(&member.cluster(), peer.id)
+                controllers::joining::removal(&member.cluster(), peer.id)
             ),
         };
         return Some(Kind::MemberDisconnected.with(format!(

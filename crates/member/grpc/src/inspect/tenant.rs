@@ -1,8 +1,8 @@
 //! The `ChangeTenant` RPC.
 
 use api::cairnpb::{ChangeTenantRequest, ChangeTenantResponse};
-use duties::ProposalError;
-use duties::tenants::TenantError;
+use controllers::ProposalError;
+use controllers::tenants::TenantError;
 use server::Member;
 use service::Call;
 use tonic::Status;
@@ -20,7 +20,7 @@ pub(crate) async fn change_tenant(
     });
     let describe = || service::tenants::list(member).into_iter().find(|tenant| tenant.name == name);
     let before = describe();
-    duties::tenants::change(member, request).await.map_err(|error| match error {
+    controllers::tenants::change(member, request).await.map_err(|error| match error {
         TenantError::Invalid(why) => Status::invalid_argument(why),
         TenantError::Unsupported(..) => Status::failed_precondition(error.to_string()),
         TenantError::Proposal(ProposalError::Failed(error)) => status::server(error),

@@ -7,8 +7,8 @@ use std::sync::Once;
 use api::Method;
 use api::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
 use apply::{Cluster, Rejection};
-use duties::membership::ids::{cluster_id, member_id};
-use duties::waits::{self, Work};
+use controllers::membership::ids::{cluster_id, member_id};
+use controllers::waits::{self, Work};
 use service::{Call, Credentials, Error, users};
 
 use super::passwords::LONGEST;

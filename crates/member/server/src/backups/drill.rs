@@ -33,10 +33,10 @@ fn restore(member: &Member, archive: &Archive, route: &Route, runtime: &Handle) 
     let dir = member.config().dir().drill();
     fs::create_dir_all(&dir).map_err(|error| Error::Local(format!("{}: {error}", dir.display())))?;
     let check = |memory| check_room(member, Needs { memory, disk: DISK_STEP });
-    let expected = duties::backups::expected_hash(member.store(), route);
+    let expected = controllers::backups::expected_hash(member.store(), route);
     let restored = runtime.block_on(backup::rehearse(archive, route, &dir, Room::Shared(&check)));
     remove(&dir);
-    duties::backups::check_drill(expected, route, &restored?)
+    controllers::backups::check_drill(expected, route, &restored?)
 }
 
 /// An estimate from the member's state, at which the route ends.

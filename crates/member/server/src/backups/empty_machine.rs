@@ -4,8 +4,8 @@ use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 
 use backup::{Error, Member};
+use controllers::joining::{Probe, probe};
 use datadir::{Fact, HeldRestore};
-use duties::joining::{Probe, probe};
 
 use crate::config::Config;
 use crate::duty_host::PeerClient;

@@ -32,7 +32,9 @@ impl PeerLogs {
     ) -> Result<Option<(Term, Vec<Entry>)>, String> {
         let cluster = member.cluster();
         let mut silence = None;
-        for peer in duties::backups::connected_peers(member).iter().filter_map(|id| cluster.members.get(id)) {
+        for peer in
+            controllers::backups::connected_peers(member).iter().filter_map(|id| cluster.members.get(id))
+        {
             match request(member, peer, after).await {
                 Ok(log) => {
                     let Ok(Some((term, mut entries))) = log.entries_after(after) else { continue };

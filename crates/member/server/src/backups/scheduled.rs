@@ -14,7 +14,7 @@ use backup::{
     time_text, unix_time,
 };
 use clock::Backoff;
-use duties::backups::{self, QuorumRequests};
+use controllers::backups::{self, QuorumRequests};
 use raft::{Entry, Index, Term};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use apply::{Cluster, Member};
-use duties::membership::ids::{cluster_id, member_id};
-use duties::membership::versions;
+use controllers::membership::ids::{cluster_id, member_id};
+use controllers::membership::versions;
 use raft::{Entry, HardState};
 
 use crate::bootstrap::urls;
@@ -97,7 +97,7 @@ fn create_cluster(config: &Config) -> Result<FirstStart, String> {
         }
     }
     let ids: Vec<u64> = members.keys().copied().collect();
-    let (hard_state, entries) = duties::startup::founding_entries(members.values());
+    let (hard_state, entries) = controllers::startup::founding_entries(members.values());
     Ok(FirstStart {
         id,
         cluster_id: cluster_id(&ids),
@@ -207,7 +207,11 @@ mod tests {
         let initial_cluster =
             urls.iter().map(|(name, url)| ((*name).to_owned(), vec![(*url).to_owned()])).collect();
         Config {
-            duties: duties::DutySettings { name: name.to_owned(), initial_cluster, ..Default::default() },
+            duties: controllers::DutySettings {
+                name: name.to_owned(),
+                initial_cluster,
+                ..Default::default()
+            },
             bootstrap_timeout: Duration::from_millis(1),
             ..Config::new("unused".into())
         }

@@ -1,9 +1,9 @@
-//! Records the facts by which [`duties::identity`] knows a data directory.
+//! Records the facts by which [`controllers::identity`] knows a data directory.
 
+use controllers::Signing;
+use controllers::calls::members::{Description, PROBE_TIMEOUT, ask};
+use controllers::identity::{DirectoryIds, open_directory_ids};
 use datadir::MemberState;
-use duties::Signing;
-use duties::calls::members::{Description, PROBE_TIMEOUT, ask};
-use duties::identity::{DirectoryIds, open_directory_ids};
 use futures_util::future::join_all;
 
 use super::first_start::FirstStart;
@@ -54,7 +54,7 @@ mod tests {
         let config = || Config { no_fsync: true, ..Config::new(directory.path().into()) };
         fs::create_dir(directory.path().join("member")).unwrap();
         let before = ids(&config(), true);
-        let duties = duties::DutySettings { force_new_cluster: true, ..Default::default() };
+        let duties = controllers::DutySettings { force_new_cluster: true, ..Default::default() };
         let forced = ids(&Config { duties, ..config() }, false);
         assert_ne!(forced.own, before.own);
         assert_eq!(ids(&config(), false), forced);

@@ -1,15 +1,15 @@
-//! `--force-new-cluster`, with the files and the network of a real member. [`duties::recovery`] has the steps.
+//! `--force-new-cluster`, with the files and the network of a real member. [`controllers::recovery`] has the steps.
 
 use std::collections::BTreeSet;
 
 use apply::recovery::Verdict;
 use backend::Backend;
+use controllers::DutySettings;
+use controllers::recovery::Members;
+use controllers::recovery::forced;
+use controllers::recovery::survivors::{Tail, Untaken};
+use controllers::startup::StoredMember;
 use datadir::Action;
-use duties::DutySettings;
-use duties::recovery::Members;
-use duties::recovery::forced;
-use duties::recovery::survivors::{Tail, Untaken};
-use duties::startup::StoredMember;
 use tls::Listener;
 
 use super::{StartError, startup_error};

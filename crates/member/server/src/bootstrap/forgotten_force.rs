@@ -9,10 +9,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use controllers::calls::members::{MEMBERS, decode};
+use controllers::recovery::Members;
+use controllers::{Signing, Transport as _};
 use datadir::{Addresses, Fact};
-use duties::calls::members::{MEMBERS, decode};
-use duties::recovery::Members;
-use duties::{Signing, Transport as _};
 use futures_util::future::select_all;
 use peer::client;
 use tls::Listener;
@@ -115,7 +115,7 @@ fn is_copy(config: &Config, forced: &Addresses, own: &[String]) -> bool {
     }
     let Addresses { urls, ports } = addresses(config);
     // With --join, a machine that boots before its network cannot detect its address.
-    let is_unknown = !config.duties.join.is_empty() && urls == duties::DutySettings::default().peer_urls;
+    let is_unknown = !config.duties.join.is_empty() && urls == controllers::DutySettings::default().peer_urls;
     if urls == forced.urls || is_unknown {
         // A member may begin to listen at a further address.
         !ports.is_empty() && !ports.iter().any(|port| forced.ports.contains(port))

@@ -3,8 +3,8 @@
 //! A lost WAL or database is damage like any other: the member has made promises that it cannot keep, so it is repaired or
 //! replaced, and never starts under its ID with what is left.
 
+use controllers::start::Mismatch;
 use datadir::{Action, DataDir, Denied, Kind};
-use duties::start::Mismatch;
 use wal::WalError;
 
 use super::StartError;

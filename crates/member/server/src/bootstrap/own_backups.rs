@@ -4,9 +4,9 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use backup::{Member, on_thread};
-use duties::joining::judge_backups;
-use duties::membership::ids::cluster_id;
-use duties::start::Answer;
+use controllers::joining::judge_backups;
+use controllers::membership::ids::cluster_id;
+use controllers::start::Answer;
 use tokio::time::timeout;
 
 use super::StartError;

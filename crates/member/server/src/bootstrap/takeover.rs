@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use controllers::membership::ids::{cluster_id, member_id};
 use datadir::DataDir;
-use duties::membership::ids::{cluster_id, member_id};
 use migrate::{Founder, Phase, V2Keys};
 
 use crate::bootstrap::StartError;

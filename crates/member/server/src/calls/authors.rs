@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use api::cairnpb::Author;
 use bytes::Bytes;
-use go::page::{error, reply};
+use go_compat::page::{error, reply};
 use http::{Response, StatusCode};
 use peer::client;
 use serde::{Deserialize, Serialize};

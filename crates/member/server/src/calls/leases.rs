@@ -8,10 +8,10 @@ use api::etcdserverpb::{
 };
 use api::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use bytes::{Buf as _, Bytes};
-use duties::calls::addressed;
+use controllers::calls::addressed;
 use engine::Error;
 use futures_util::{StreamExt as _, stream};
-use go::page::{error, reply};
+use go_compat::page::{error, reply};
 use http::{Response, StatusCode, Uri};
 use peer::client::{self, ClientError, Credentials};
 use prost::Message;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use api::access::Route;
 use bytes::Bytes;
-use duties::{Signing, Transport};
-use go::page::{error, reply};
+use controllers::{Signing, Transport};
+use go_compat::page::{error, reply};
 use http::{Response, StatusCode};
 use peer::client::{self, ClientError};
 use prost::Message;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use duties::calls::members::{MEMBERS, decode};
-pub(crate) use duties::joining::Known;
-use duties::{Signing, Transport as _};
+use controllers::calls::members::{MEMBERS, decode};
+pub(crate) use controllers::joining::Known;
+use controllers::{Signing, Transport as _};
 use peer::client;
 
 use crate::duty_host::PeerClient;

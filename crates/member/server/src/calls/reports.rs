@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use api::cairnpb::Replica;
 use bytes::Bytes;
-use duties::calls::{CLUSTER_ID, hex};
-use go::page::{error, not_allowed, reply};
+use controllers::calls::{CLUSTER_ID, hex};
+use go_compat::page::{error, not_allowed, reply};
 use http::{HeaderName, Method, Request, Response, StatusCode};
 use peer::client::{self, ClientError};
 
@@ -190,7 +190,7 @@ impl Process {
                     status => ReportError::Unexpected(status.to_string()),
                 },
                 Err(ClientError::TimedOut) => ReportError::TimedOut,
-                Err(ClientError::Io(error)) => ReportError::Unreachable(go::system_words(&error)),
+                Err(ClientError::Io(error)) => ReportError::Unreachable(go_compat::system_words(&error)),
                 Err(error) => ReportError::Unexpected(error.to_string()),
             };
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use backup::unix_time;
 use bytes::Bytes;
-use go::page::{error, reply};
+use go_compat::page::{error, reply};
 use http::{Response, StatusCode};
 use peer::client;
 use serde::{Deserialize, Serialize};
@@ -81,7 +81,7 @@ pub(crate) async fn collect(member: &Arc<Member>) {
                 None => asked.retry_at = member.now() + RETRY,
             }
         }
-        duties::sleep_until_aligned_tick(&**member, INTERVAL).await;
+        controllers::sleep_until_aligned_tick(&**member, INTERVAL).await;
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use backend::Error;
 use backend::footprint::{self, Footprint};
-use duties::compaction::quota::{ROOM, percent};
+use controllers::compaction::quota::{ROOM, percent};
 
 use crate::background;
 use crate::config::{Compression, Config};

@@ -19,7 +19,7 @@ const VERSION_BYTES: u64 = 128;
 /// report that late.
 const FREEING: Duration = Duration::from_secs(60);
 
-/// See [`duties::CompactionHost::shortage`]. Old versions may have a quarter of the memory limit, and the disk must have room for
+/// See [`controllers::CompactionHost::shortage`]. Old versions may have a quarter of the memory limit, and the disk must have room for
 /// a copy of the store. What requests and background jobs occupy does not count: they return it, but history is deleted for good.
 pub(crate) fn shortage(member: &Member) -> Option<&'static str> {
     let sizes = member.store().sizes(&KeyRange::all());

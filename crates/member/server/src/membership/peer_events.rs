@@ -5,8 +5,8 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use apply::{Cluster, Member as Other};
-use duties::identity;
-use duties::waits::{self, Work};
+use controllers::identity;
+use controllers::waits::{self, Work};
 use peer::{Events, Greeting, Measured, Peers, Receipt, Refusal, Settings};
 use raft::{Body, Message, NodeId, Raft};
 use tokio::sync::mpsc;
@@ -112,7 +112,7 @@ impl Events for PeerEvents {
 
     fn directories(&self, to: u64) -> peer::Directories {
         self.member()
-            .map(|member| duties::identity::present(member.identity.lock().directories(), to))
+            .map(|member| controllers::identity::present(member.identity.lock().directories(), to))
             .unwrap_or_default()
     }
 
@@ -167,7 +167,11 @@ fn mark_removed(member: &Member) {
         );
         tracing::warn!("data-dir used by this member must be removed");
         let config = member.config();
-        duties::joining::removed::record_removal(&config.dir(), &config.duties.rejoin_token, member.id());
+        controllers::joining::removed::record_removal(
+            &config.dir(),
+            &config.duties.rejoin_token,
+            member.id(),
+        );
     }
 }
 

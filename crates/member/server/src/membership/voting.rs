@@ -34,7 +34,7 @@ pub fn voting_obstacle(member: &Member) -> Option<String> {
             |id: &u64| cluster.members.get(id).map_or_else(|| format!("{id:x}"), |other| other.name.clone());
         ids.iter().map(name).collect::<Vec<_>>().join(", ")
     };
-    let mut others = duties::identity::with(member, |identity, view| identity.disputed(view));
+    let mut others = controllers::identity::with(member, |identity, view| identity.disputed(view));
     others.extend(raft.disputed_leader().filter(|id| !others.contains(id) && raft.leader() == 0));
     (!others.is_empty()).then(|| {
         format!(

@@ -9,8 +9,8 @@ use api::access::{self, Caller, Route, Verdict};
 use api::cairnpb::{Problem, Replica, Tenant};
 use api::etcdserverpb::AlarmType;
 use api::problems::Kind;
-use duties::compaction::quota;
-use duties::repair::record::Stage;
+use controllers::compaction::quota;
+use controllers::repair::record::Stage;
 use prometheus::{Counter, Encoder, Gauge, GaugeVec, IntCounterVec, Opts, Registry, TextEncoder};
 
 use crate::member::Member;
@@ -22,7 +22,8 @@ use crate::metrics::peers;
 /// A caller who may not list the tenants gets a checksum in place of each name.
 pub fn scrape(member: &Member, found: &[Problem], caller: Caller) -> Vec<u8> {
     let _scrape = member.metrics().scrapes().begin();
-    let has_names = access::decide(Route::Metrics, caller, duties::calls::policy(member)) == Verdict::Serve;
+    let has_names =
+        access::decide(Route::Metrics, caller, controllers::calls::policy(member)) == Verdict::Serve;
     let tenants = Tenants { all: service::tenants::list(member), has_names };
     let mut families = member.metrics().registry().gather();
     families.extend(current_values(member, &tenants).gather());
@@ -183,7 +184,7 @@ fn current_values(member: &Member, tenants: &Tenants) -> Registry {
     optional_features(member, &to);
     replicas(member, &to);
     tenancy(member, tenants, &to);
-    process::register(&to.0);
+    process_metrics::register(&to.0);
     peers::read(member, &to.0);
     to.0
 }

@@ -9,9 +9,9 @@ use api::cairnpb::PromotionCheck;
 use api::cairnpb::promotion_check::Verdict;
 use apply::recovery::{Facts, Surviving, Way};
 use backend::Backend;
+use controllers::recovery::survivors::{Batch, Tail, compare};
+use controllers::startup::StoredMember;
 use datadir::CatchUp;
-use duties::recovery::survivors::{Batch, Tail, compare};
-use duties::startup::StoredMember;
 use raft::{Index, Term};
 use replica::ReplicaHost as _;
 use wal::LogReader;
@@ -114,7 +114,8 @@ pub(super) fn take(
         let timelines =
             reader.for_start(!catch_up.may_skip_backups && !config.ignore_unreadable_backups).await;
         let found = search.run(&tail, timelines, &catch_up.urls).await;
-        let keep = |batch: Batch<'_>| duties::recovery::keep(backend, stored, batch.entries, batch.committed);
+        let keep =
+            |batch: Batch<'_>| controllers::recovery::keep(backend, stored, batch.entries, batch.committed);
         let compared = compare(&mut tail, &found, FACTS, keep).await.map_err(failed)?;
         survivors::report(&found, &compared, stored.shared.store.current_revision());
         if let Some((at, error)) = &compared.ahead {

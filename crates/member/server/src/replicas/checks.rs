@@ -9,8 +9,8 @@ use api::cairnpb::promotion_check::Verdict;
 use api::cairnpb::{Problem, PromotionCheck};
 use api::problems::Kind;
 use apply::Fence;
+use controllers::scrub::Scrubber;
 use datadir::{Action, Rival};
-use duties::scrub::Scrubber;
 use futures_util::future::join_all;
 use replica::fence::FenceError;
 use replica::wire::{Call, Request, Survey};
@@ -337,7 +337,7 @@ fn hidden_by_default(own: &[String], members: &[String]) -> Option<Problem> {
         not notice if it were promoted. Set --listen-peer-urls to an address that they can reach. If you \
         will never promote this replica, use an address with 127.0.0.1 to silence this warning.";
     let is_hidden =
-        own == duties::DutySettings::default().peer_urls && !members.iter().all(|url| is_local(url));
+        own == controllers::DutySettings::default().peer_urls && !members.iter().all(|url| is_local(url));
     is_hidden.then(|| Kind::StandbyUnreachable.with(text))
 }
 
@@ -351,7 +351,7 @@ pub(crate) fn is_local(url: &str) -> bool {
 }
 
 fn joining(member: &Member) -> Finding {
-    if duties::calls::lacks_credential(member) {
+    if controllers::calls::lacks_credential(member) {
         let text = "new members cannot use --join after the promotion: clients need a credential, and this \
             replica has no cluster secret. Give all machines the same --cluster-secret-file, or run `cairn \
             member add` for each new member";

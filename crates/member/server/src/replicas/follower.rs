@@ -11,9 +11,9 @@ use api::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
 use apply::Succession;
 use bytes::Bytes;
 use clock::Backoff;
+use controllers::Latch;
+use controllers::waits::{self, Work};
 use datadir::{ReplicaStage as Stage, Rival};
-use duties::Latch;
-use duties::waits::{self, Work};
 use engine::{Answer, Leadership, LogJob, RequestId};
 use parking_lot::Mutex;
 use raft::{Entry, EntryKind, HardState, Index, Persist, PersistId, Proposal, Snapshot, Term};
@@ -225,7 +225,7 @@ pub(crate) fn run(member: &Member, entries: Vec<Entry>) -> Result<(), String> {
             () = follow => Ok(()),
             () = hashes::monitor(member, upstream) => Ok(()),
             () = rejoin::monitor(member) => Ok(()),
-            never = duties::calls::standbys::report(member) => match never {},
+            never = controllers::calls::standbys::report(member) => match never {},
             damage = monitor(member, upstream) => {
                 Err(format!("the replica's data is damaged; restart it with an empty data directory: \
                     {damage}"))
@@ -240,7 +240,7 @@ pub(crate) fn run(member: &Member, entries: Vec<Entry>) -> Result<(), String> {
 async fn monitor(member: &Member, upstream: &Upstream) -> String {
     let (mut noted, mut learned) = (None, upstream.learned());
     loop {
-        duties::sleep_until_aligned_tick(member, INTERVAL).await;
+        controllers::sleep_until_aligned_tick(member, INTERVAL).await;
         if let Some(damage) = member.damage() {
             return damage;
         }

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use duties::CorruptionHost;
-use duties::calls::hashes::{HashError, request_within};
+use controllers::CorruptionHost;
+use controllers::calls::hashes::{HashError, request_within};
 use futures_util::future::join_all;
 use mvcc::HashKv;
 use parking_lot::Mutex;
@@ -98,7 +98,7 @@ pub(super) async fn of_cluster(member: &Member, age: Duration) -> Result<Hash, R
 async fn agree(member: &Member) -> Result<Agreed, String> {
     let (began, cluster) = (member.now(), member.cluster());
     let own = member.hash_kv(0).await.map_err(|error| error.to_string())?;
-    let limit = duties::calls::hashes::time_limit(member) + 4 * (member.now() - began);
+    let limit = controllers::calls::hashes::time_limit(member) + 4 * (member.now() - began);
     let (voters, revision) = (cluster.voters(), asked_revision(own.revision, own.compact_revision));
     let mut requests = Vec::new();
     for id in &voters {
@@ -123,7 +123,7 @@ async fn agree(member: &Member) -> Result<Agreed, String> {
             "this member's data differs from that of a majority of the voters, so it has stopped serving \
              replicas; run `cairn status`"
         );
-        duties::corruption::suspect(member);
+        controllers::corruption::suspect(member);
     }
     Ok(Agreed { began, hash, is_own })
 }

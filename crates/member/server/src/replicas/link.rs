@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use duties::Signing;
+use controllers::Signing;
 use http::StatusCode;
 use peer::client::{self, ClientError};
 use replica::wire::{self, PATH, Reason, Refusal, Request, Response};
@@ -41,7 +41,7 @@ fn incompatibility(status: StatusCode) -> Option<Error> {
 
 /// An error with its causes, such as the alert of a TLS handshake.
 fn explain(error: &io::Error) -> String {
-    let mut text = go::system_words(error);
+    let mut text = go_compat::system_words(error);
     let mut cause = std::error::Error::source(error);
     while let Some(next) = cause {
         text = format!("{text}: {next}");
@@ -66,13 +66,13 @@ impl Link for PeerClient<'_> {
     async fn send(&self, url: &str, request: Request, limit: Duration) -> Result<Response, Error> {
         let post = |request: &Request| {
             let mut post = client::post(PATH, CONTENT_TYPE, wire::encode(request));
-            post.headers_mut().insert(FROM, duties::calls::hex(request.replica));
+            post.headers_mut().insert(FROM, controllers::calls::hex(request.replica));
             post.extensions_mut().insert(client::LongestResponse(wire::LONGEST));
             post
         };
         let (encoded, mut redials) = (post(&request), 0..REDIALS);
         let sent = loop {
-            match duties::Transport::send(self, url, encoded.clone(), Signing::Signed, limit).await {
+            match controllers::Transport::send(self, url, encoded.clone(), Signing::Signed, limit).await {
                 Ok(response) if response.status() == StatusCode::MISDIRECTED_REQUEST => {
                     redials.next().ok_or_else(|| {
                         Error::Unreachable(
@@ -94,9 +94,14 @@ impl Link for PeerClient<'_> {
             }
             // It has not proved the secret. Its response to an unsigned request shows why.
             Err(ClientError::Io(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
-                let unsigned =
-                    duties::Transport::send(self, url, post(&Request::default()), Signing::Unsigned, limit)
-                        .await;
+                let unsigned = controllers::Transport::send(
+                    self,
+                    url,
+                    post(&Request::default()),
+                    Signing::Unsigned,
+                    limit,
+                )
+                .await;
                 let status = unsigned.map(|response| match response.status() {
                     StatusCode::OK => StatusCode::FORBIDDEN,
                     status => status,

@@ -10,8 +10,8 @@ use api::cairnpb::promotion_check::Verdict;
 use api::cairnpb::{PromoteReplicaResponse, Promotion, PromotionCheck};
 use apply::{ChangeFence, FenceAction, Lineage};
 use backup::Failover;
+use controllers::{AutoCompaction, IdentityHost as _};
 use datadir::{CatchUp, ReplicaStage as Stage, Rival};
-use duties::{AutoCompaction, IdentityHost as _};
 use futures_util::future::join_all;
 use replica::fence::{self, Claim, FenceError, FenceHost};
 use replica::wire::{Call, Reason, Refusal, Request};
@@ -306,7 +306,7 @@ pub(crate) fn settings(config: &Config) -> BTreeMap<String, String> {
         ("backup-url", if config.backup.is_some() { "set" } else { "not set" }.to_owned()),
         ("client-cert-auth", config.client_cert_auth.to_string()),
         ("election-timeout", config.duties.election_timeout.as_millis().to_string()),
-        ("keep-history", go::show_duration(config.duties.keep_history)),
+        ("keep-history", go_compat::show_duration(config.duties.keep_history)),
         ("max-request-bytes", config.max_request_bytes.to_string()),
         ("max-txn-ops", config.max_txn_ops.to_string()),
         ("quota-backend-bytes", config.quota_bytes.to_string()),

@@ -27,7 +27,7 @@ pub(super) async fn monitor(member: &Member) {
     }
     let mut greeted: Option<(Duration, Vec<String>)> = None;
     while !member.config().duties.join.is_empty() {
-        duties::sleep_until_aligned_tick(member, INTERVAL).await;
+        controllers::sleep_until_aligned_tick(member, INTERVAL).await;
         let may_join =
             || follower.upstream.is_current(member.now()) && member.cluster().lineage.fence.is_none();
         let members = member.member_urls();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clock::Backoff;
-use duties::waits::{self, Work};
+use controllers::waits::{self, Work};
 
 use crate::member::Member;
 use crate::spawn;
@@ -30,7 +30,7 @@ pub(crate) async fn follow_successor(member: &Member) {
             }
             let leadership_changed = async {
                 while is_in_doubt() == was_in_doubt {
-                    duties::sleep_until_aligned_tick(member, INTERVAL).await;
+                    controllers::sleep_until_aligned_tick(member, INTERVAL).await;
                 }
             };
             clock::race(member.replication.closing.wait(), leadership_changed).await;

@@ -6,9 +6,9 @@ use std::time::Duration;
 use api::etcdserverpb::AlarmType;
 use apply::Lineage;
 use bytes::Bytes;
-use duties::capabilities::{Capability, Obstacle, require_all};
+use controllers::capabilities::{Capability, Obstacle, require_all};
 use engine::{Error, MAX_GAP};
-use go::page::{error, not_allowed, reply};
+use go_compat::page::{error, not_allowed, reply};
 use http::{Method, StatusCode};
 use prost::Message as _;
 use raft::{Entry, EntryKind, Index, Term};
@@ -112,7 +112,7 @@ fn obstacle(member: &Member) -> Option<Refusal> {
     let is_corrupt =
         member.alarms().get(AlarmType::Corrupt.into()).any(|alarm| alarm.member_id == member.id());
     let is_outvoted = member.replication.cluster_hash.is_outvoted()
-        || !duties::corruption::standing(member).permits(datadir::Action::Serve);
+        || !controllers::corruption::standing(member).permits(datadir::Action::Serve);
     (is_corrupt || is_outvoted || member.damage().is_some()).then(|| unavailable("has damaged data"))
 }
 

@@ -6,7 +6,7 @@
 use api::cairnpb::{Problem, Replica};
 use api::problems::{Kind, Severity};
 use apply::Cluster;
-use duties::DutySettings;
+use controllers::DutySettings;
 
 use super::checks::is_local;
 use crate::member::Member;

@@ -1,4 +1,4 @@
-//! The threads and files on which [`duties::snapshots`] sends and receives snapshots.
+//! The threads and files on which [`controllers::snapshots`] sends and receives snapshots.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader};
@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use apply::snapshot::{self, Format, Layout, Prepared};
 use backend::Target;
 use bytes::Bytes;
-use duties::corruption::copies::may_send_snapshot;
-use duties::snapshots::{OutgoingState, SnapshotError};
+use controllers::corruption::copies::may_send_snapshot;
+use controllers::snapshots::{OutgoingState, SnapshotError};
 use peer::{Arriving, Database, Receipt};
 use raft::{Body, Message, NodeId, Snapshot};
 use tokio::sync::mpsc;

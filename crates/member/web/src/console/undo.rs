@@ -1,7 +1,7 @@
 //! Adds the command that undoes it to each entry of the console's log. The page adds only the flags for the connection.
 
 use api::cairnpb::{LogEntry, LogResponse};
-use changes::undo::{Command, Keys, key_count};
+use change_log::undo::{Command, Keys, key_count};
 use http::{Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use serde_json::{Value, json};

@@ -97,7 +97,7 @@ enum State<B> {
     Short,
     /// With the frame that made the body long.
     Waiting(BoxFuture<'static, Result<(Permit, Option<B>), Overloaded>>, Option<Frame<Bytes>>),
-    Reserved(ports::Upload),
+    Reserved(transport::Upload),
 }
 
 impl<B: Body + Send + 'static> Admitted<B> {
@@ -124,7 +124,7 @@ impl<B: Body + Send + 'static> Admitted<B> {
             let memory = budget.reserve(Resource::Requests, &client, COPIES * length, queued);
             let permit = match <dyn Any>::downcast_mut(&mut body) {
                 Some(Some(body)) => {
-                    ports::wait_for_memory((&budget, &client.connection), body, length, memory).await??
+                    transport::wait_for_memory((&budget, &client.connection), body, length, memory).await??
                 }
                 // A WebSocket shares its connection with no other request.
                 _ => memory.await?,
@@ -152,7 +152,8 @@ where
                 let (permit, frame) = (ready!(permit.as_mut().poll(context)), frame.take());
                 this.state = State::Short;
                 let ((permit, body), connection) = (permit.map_err(refusal)?, this.client.connection.clone());
-                this.state = State::Reserved(ports::Upload::new(this.budget.clone(), connection, &permit));
+                this.state =
+                    State::Reserved(transport::Upload::new(this.budget.clone(), connection, &permit));
                 (*this.reservation.lock(), this.body) = (permit, body);
                 return Poll::Ready(frame.map(Ok));
             }

@@ -18,11 +18,11 @@ use grpc::{PREVIEW, RequestMemory, RequestMessages, ResponseMessages, Services, 
 use http::header::{ACCEPT, AUTHORIZATION, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use http_body::Body as _;
-use ports::LongChunk;
 use protojson::Kind;
 use tokio::time::{Instant, Sleep, sleep_until, timeout_at};
 use tonic::Status;
 use tonic::body::Body;
+use transport::LongChunk;
 
 use crate::json::duplex::LongFrame;
 use crate::json::long::{Converter, LONG};

@@ -40,9 +40,9 @@ use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Bytes;
-use ports::OpenRequest;
 use tonic::Status;
 use tonic::body::Body;
+use transport::OpenRequest;
 
 use crate::json::admitted::Admitted;
 use crate::json::call::{JsonResponses, Piece};

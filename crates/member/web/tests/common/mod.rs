@@ -89,7 +89,7 @@ pub(crate) fn with_running(
 ) {
     let directory = tempfile::tempdir().unwrap();
     let [client, peer] =
-        [(); 2].map(|()| ports::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false).unwrap());
+        [(); 2].map(|()| transport::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false).unwrap());
     let (client_address, peer_address) = (client.local_addr().unwrap(), peer.local_addr().unwrap());
     let mut config = config(directory.path());
     change(&mut config, peer_address);
@@ -145,7 +145,7 @@ pub(crate) fn join(peer: TcpListener, founder: &str, until: impl FnOnce()) {
         cluster_state: ClusterState::Existing,
         ..usual
     };
-    let client = ports::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false).unwrap();
+    let client = transport::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false).unwrap();
     let _member = embed::start(embed::Config::new(config, listeners(client, peer))).unwrap();
     until();
 }

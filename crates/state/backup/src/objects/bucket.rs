@@ -196,7 +196,7 @@ fn connector(
     let mut connector = Connector::new(tls.clone());
     for (name, value) in variables.chain(&options.0).filter(|(_, value)| !value.is_empty()) {
         let Some(key) = key_of(&name.to_ascii_lowercase()) else { continue };
-        let nanos = go::duration::parse(value).ok().and_then(|nanos| u64::try_from(nanos).ok());
+        let nanos = go_compat::duration::parse(value).ok().and_then(|nanos| u64::try_from(nanos).ok());
         let duration = nanos.filter(|nanos| *nanos > 0).map(Duration::from_nanos);
         let is_on = ["1", "true", "on", "yes", "y"].contains(&value.to_ascii_lowercase().as_str());
         let mut ignore = |why: &str| warnings.push(format!("{name} is ignored: {why}"));

@@ -12,8 +12,8 @@ use std::time::Duration;
 use api::key_range::KeyRange;
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
-use moments::RESOLUTION;
 use testkit::seeds;
+use time_index::RESOLUTION;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, Dice, EPOCH, Process, State, open_snapshot, scratch};

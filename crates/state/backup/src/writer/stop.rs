@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use moments::Moment;
+use time_index::Moment;
 
 use super::Writer;
 use crate::archive::Archive;

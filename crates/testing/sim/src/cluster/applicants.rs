@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clock::Clock;
-use duties::joining::{ClusterToJoin, Grant};
-use duties::repair::rejoin::RejoinError;
-use duties::{Signing, Transport};
+use controllers::joining::{ClusterToJoin, Grant};
+use controllers::repair::rejoin::RejoinError;
+use controllers::{Signing, Transport};
 use http::{Request, Response};
 use peer::client::ClientError;
 

@@ -23,8 +23,8 @@ use backup::{
 };
 use bytes::Bytes;
 use clock::Clock;
-use duties::compaction::quota;
-use duties::{LocalMember as _, backups};
+use controllers::compaction::quota;
+use controllers::{LocalMember as _, backups};
 use parking_lot::Mutex;
 use raft::{Entry, Index, Term};
 use send_wrapper::SendWrapper;

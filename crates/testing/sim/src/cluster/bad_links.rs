@@ -1,6 +1,6 @@
 //! A run with lasting faults of single links. All members must serve if one of them reaches all others, after few moves of the leadership.
 
-use duties::membership;
+use controllers::membership;
 
 use super::Plan;
 use super::checks::{Checked, Violation, ensure};

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use duties::corruption::standing;
+use controllers::corruption::standing;
 
 use super::bad_disks::plan;
 use super::checks::{Checked, ensure};
@@ -96,7 +96,7 @@ impl World {
     pub(super) fn expect_outvoted(&self, machine: usize) -> Checked {
         ensure!(!self.serves_keys(machine), "machine {machine} serves keys, although its data differ");
         let writes =
-            self.slots[machine].member().is_some_and(|one| !duties::backups::is_outvoted(&one.engine));
+            self.slots[machine].member().is_some_and(|one| !controllers::backups::is_outvoted(&one.engine));
         ensure!(!writes, "machine {machine} writes backups, although its data differ");
         ensure!(self.leader() != Some(machine), "machine {machine} leads, although its data differ");
         Ok(())

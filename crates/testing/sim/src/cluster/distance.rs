@@ -13,7 +13,7 @@ use api::etcdserverpb::{
 };
 use api::v3lockpb::LockRequest;
 use bytes::Bytes;
-use duties::leadership;
+use controllers::leadership;
 use service::{cluster, leases, locks};
 
 use super::Plan;

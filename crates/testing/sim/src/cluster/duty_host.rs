@@ -1,4 +1,4 @@
-//! A simulated member as the host of its [`duties`]: their settings, connections and files.
+//! A simulated member as the host of its [`controllers`]: their settings, connections and files.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,15 +15,15 @@ use auth::Caller;
 use backend::ScrubCursor;
 use bytes::Bytes;
 use clock::Clock;
-use duties::backups::QuorumRequests;
-use duties::compaction::CompactionProgress;
-use duties::identity::SharedIdentity;
-use duties::joining::Joins;
-use duties::leadership::{self, LeaderState};
-use duties::repair::record::{LastRepair, Obstacle, RepairRecord};
-use duties::repair::{RepairFiles, Repairs};
-use duties::snapshots::Snapshots;
-use duties::{
+use controllers::backups::QuorumRequests;
+use controllers::compaction::CompactionProgress;
+use controllers::identity::SharedIdentity;
+use controllers::joining::Joins;
+use controllers::leadership::{self, LeaderState};
+use controllers::repair::record::{LastRepair, Obstacle, RepairRecord};
+use controllers::repair::{RepairFiles, Repairs};
+use controllers::snapshots::Snapshots;
+use controllers::{
     AutoCompaction, CompactionHost, CorruptionHost, DutySettings, IdentityHost, LocalMember, Measurement,
     MembershipHost, Phases, ProposalError, RepairHost, ScrubHost, Signing, Transport,
 };
@@ -215,11 +215,11 @@ pub(crate) async fn respond(thread: &Thread<'_>, mut request: Request<Bytes>) ->
         access::Caller { is_signed: thread.member.duties.settings.secret.is_set(), ..Default::default() };
     request.extensions_mut().insert(caller);
     let route = access::Route::find(access::Port::Peer, request.uri().path()).expect("a path of the table");
-    match duties::calls::refusal(thread, route, caller) {
+    match controllers::calls::refusal(thread, route, caller) {
         Some(refusal) => refusal,
-        None => {
-            duties::calls::respond(thread, route, &request).await.expect("only duties send such requests")
-        }
+        None => controllers::calls::respond(thread, route, &request)
+            .await
+            .expect("only duties send such requests"),
     }
 }
 
@@ -377,7 +377,7 @@ impl CompactionHost for Thread<'_> {
 
 impl CorruptionHost for Thread<'_> {
     async fn hash_kv(&self, revision: i64) -> Result<HashKv, ReadError> {
-        let hash = self.store().hash_kv_with(revision, duties::corruption::long_values(self))?;
+        let hash = self.store().hash_kv_with(revision, controllers::corruption::long_values(self))?;
         let is_wrong = self.env(|env| env.wrong_hashes == Some(self.member.id));
         // A wrong hash stands for a key that no other member has.
         Ok(HashKv {

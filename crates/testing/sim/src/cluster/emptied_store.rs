@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use api::Method;
 use api::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
-use duties::LocalMember;
-use duties::corruption::{standing, suspect};
+use controllers::LocalMember;
+use controllers::corruption::{standing, suspect};
 use service::{Error, kv};
 
 use super::checks::{Checked, ensure};

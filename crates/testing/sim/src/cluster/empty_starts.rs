@@ -13,8 +13,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use clock::Clock as _;
-use duties::joining::{Applicant, ClusterToJoin, find_cluster, judge_backups};
-use duties::start::{Answer, Directory, Flags, Step, next_step};
+use controllers::joining::{Applicant, ClusterToJoin, find_cluster, judge_backups};
+use controllers::start::{Answer, Directory, Flags, Step, next_step};
 
 use super::applicants::{CLUSTER, Joining, SearchHost};
 use super::checks::{Checked, ensure};

@@ -1,7 +1,7 @@
 //! The injection of faults, and their end.
 
 use api::etcdserverpb::CompactionRequest;
-use duties::{leadership, membership};
+use controllers::{leadership, membership};
 
 use super::applicants::CLUSTER;
 use super::event::{Event, MemberEvent, Repair};

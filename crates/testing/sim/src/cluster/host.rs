@@ -58,7 +58,7 @@ impl Host for Thread<'_> {
     }
 
     fn recovery_changed(&self, recovery: Option<Recovery>) {
-        duties::leadership::lost_entries::record(
+        controllers::leadership::lost_entries::record(
             &data_dir(&self.member.disk),
             &self.member.duties.leadership,
             recovery,
@@ -83,7 +83,7 @@ impl Host for Thread<'_> {
     }
 
     fn keeps_quorum(&self, change: &raft::ConfChange) -> bool {
-        duties::membership::keeps_quorum(self, change)
+        controllers::membership::keeps_quorum(self, change)
     }
 
     fn make_snapshot(&self, to: NodeId) {
@@ -92,7 +92,7 @@ impl Host for Thread<'_> {
         }
         let check = Task::new(move |thread| {
             Box::pin(async move {
-                let is_permitted = duties::corruption::copies::may_send_snapshot(thread, to.0).await;
+                let is_permitted = controllers::corruption::copies::may_send_snapshot(thread, to.0).await;
                 thread.after(|_| 1, MemberEvent::MakeSnapshot(to, is_permitted));
                 Ok(())
             })
@@ -169,7 +169,7 @@ impl Host for Thread<'_> {
     fn watchers_changed(&self, _before: watch::Counts, _now: watch::Counts) {}
 
     fn timeout(&self, since: Duration) -> Error {
-        duties::leadership::explain_timeout(self, since)
+        controllers::leadership::explain_timeout(self, since)
     }
 
     fn shard_stall(&self) -> u64 {

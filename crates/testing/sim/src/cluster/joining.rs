@@ -1,7 +1,7 @@
 //! Machines that find their cluster by themselves: the messages between them, the faults that hit them, and what must
 //! hold meanwhile.
 //!
-//! Nobody is a member at first. Each machine runs the code of `duties::joining` over the simulated network until it has
+//! Nobody is a member at first. Each machine runs the code of `controllers::joining` over the simulated network until it has
 //! bootstrapped the cluster or joined it ([`super::applicants`]), and each member runs the leader's part of that code.
 //! Disks are lost, damaged, or come back with old data, DNS resolves only some of the names, and
 //! one machine has the name of another.
@@ -20,8 +20,8 @@ use std::time::Duration;
 use apply::Member;
 use bytes::Bytes;
 use clock::Clock as _;
-use duties::joining::{Applicant, ClusterToJoin, removed};
-use duties::start::{Answer, Step};
+use controllers::joining::{Applicant, ClusterToJoin, removed};
+use controllers::start::{Answer, Step};
 use http::Request;
 use raft::NodeId;
 
@@ -115,7 +115,7 @@ impl JoinDriver<'_> {
         }
         let restores = self.world.next_step(machine, Some(&Answer::NoCluster)) == Step::Restore;
         self.begin_search(machine, Some(apply::to_json(&applicant)), async move |host| {
-            match duties::joining::find_cluster(&applicant, CLUSTER, &[peer_url(machine)], host).await {
+            match controllers::joining::find_cluster(&applicant, CLUSTER, &[peer_url(machine)], host).await {
                 ClusterToJoin::Bootstrap(names) if restores => {
                     host.sleep(Duration::from_micros(process % (8 * SECOND))).await;
                     Outcome::ReadBackups(names)

@@ -1,6 +1,6 @@
 //! Runs in which a member returns after the others have gone on without it. A storm has these moments too, but rarely.
 
-use duties::membership;
+use controllers::membership;
 
 use super::Plan;
 use super::checks::{Checked, ensure};

@@ -110,8 +110,8 @@ impl World {
         if change != Change::Kill {
             let to = others.get(random.below(others.len().max(1) as u64) as usize).copied();
             self.run_as_admin(leader, async move |thread| match to.filter(|_| change == Change::Transfer) {
-                Some(to) => _ = duties::membership::move_leader(thread, to as u64 + 1).await,
-                None => duties::leadership::hand_over(thread).await,
+                Some(to) => _ = controllers::membership::move_leader(thread, to as u64 + 1).await,
+                None => controllers::leadership::hand_over(thread).await,
             });
             self.run_for(SECOND / 5)?;
         }

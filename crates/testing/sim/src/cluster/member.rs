@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use apply::Shared;
 use backend::{Backend, Storage, Target};
-use duties::DutySettings;
-use duties::compaction::compactor::Compactor;
-use duties::identity::{SharedIdentity, open_directory_ids};
-use duties::leadership::Ticker;
-use duties::scrub::Scrubber;
-use duties::startup::{self, DataDirectory, FirstLog, StartupError, StoredMember};
+use controllers::DutySettings;
+use controllers::compaction::compactor::Compactor;
+use controllers::identity::{SharedIdentity, open_directory_ids};
+use controllers::leadership::Ticker;
+use controllers::scrub::Scrubber;
+use controllers::startup::{self, DataDirectory, FirstLog, StartupError, StoredMember};
 use engine::{Engine, Flusher, LogWriter, Mail, Parts, RequestId, Settings, Shard};
 use peer::AppendBatcher;
 use raft::{Index, Persist, SnapshotMeta};

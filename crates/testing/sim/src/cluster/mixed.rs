@@ -5,7 +5,7 @@
 
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
-use duties::membership;
+use controllers::membership;
 
 use super::checks::{Checked, Violation, ensure};
 use super::etcd::DoubtCounts;

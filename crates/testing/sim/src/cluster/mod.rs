@@ -6,7 +6,7 @@
 //! tests names the histories in which they do not.
 //!
 //! # Idea
-//! The shipping pipeline runs here on simulated threads, with a simulated clock, network and disk: `service`, `duties`,
+//! The shipping pipeline runs here on simulated threads, with a simulated clock, network and disk: `service`, `controllers`,
 //! `engine`, and below it `wal`, `apply`, `backend` with redb, `mvcc`, `lease`, `watch`. A `World` takes the next event off a queue and
 //! gives it to the thread that handles it; new events go to the queue. Wherever a scheduler could suspend a real
 //! thread, a random number decides whether that happens. One seed decides everything: sizes, clients, faults, delays.

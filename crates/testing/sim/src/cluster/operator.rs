@@ -14,7 +14,7 @@
 use std::collections::BTreeSet;
 
 use backup::{Failover, Origin};
-use duties::LocalMember as _;
+use controllers::LocalMember as _;
 
 use super::applicants::Joining;
 use super::checks::{Checked, Violation, ensure};
@@ -119,7 +119,7 @@ pub(crate) fn failover(seed: u64) -> Checked {
         let report = Task::new(|thread| {
             Box::pin(async move {
                 let _ = thread.commit(apply::StateChange::new_incarnation(INCARNATION, 0), None).await;
-                duties::identity::note_standby(thread, vec![peer_url(STANDBY)]).await;
+                controllers::identity::note_standby(thread, vec![peer_url(STANDBY)]).await;
                 Ok(())
             })
         });

@@ -1,6 +1,6 @@
 //! The streams between members: what a sender presents, and whether the receiver admits it.
 
-use duties::identity::{self, DirectoryIds};
+use controllers::identity::{self, DirectoryIds};
 use peer::{Greeting, Refusal};
 use raft::{Body, Message};
 
@@ -49,7 +49,7 @@ impl Thread<'_> {
             if cluster_id != member.engine.cluster_id() {
                 return Err(Refusal::OtherOrigin);
             }
-            let directories = duties::identity::present(&directories, to);
+            let directories = controllers::identity::present(&directories, to);
             // Raft must also survive a clone that the streams do not notice.
             let greeting =
                 Greeting { from, to: Some(to), origin: origin.as_deref(), directories, is_clone: false };

@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::rc::Rc;
 
-use duties::{leadership, membership};
+use controllers::{leadership, membership};
 
 use super::Plan;
 use super::checks::{Checked, ensure};

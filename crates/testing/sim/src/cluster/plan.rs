@@ -315,7 +315,7 @@ impl Plan {
     }
 
     pub(crate) fn request_timeout(&self) -> Duration {
-        duties::request_timeout(Duration::from_micros(self.election_timeout()))
+        controllers::request_timeout(Duration::from_micros(self.election_timeout()))
     }
 
     pub(crate) fn election_timeout(&self) -> Time {

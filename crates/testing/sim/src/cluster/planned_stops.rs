@@ -12,7 +12,7 @@ use std::time::Duration;
 use api::etcdserverpb::PutRequest;
 use backup::{Catalog, Keys, Store, Until};
 use clock::Clock;
-use duties::backups::{self, LAST_UPLOAD, LAST_WRITES};
+use controllers::backups::{self, LAST_UPLOAD, LAST_WRITES};
 
 use super::backups::{Backups, at_once, unrestorable};
 use super::checks::{Checked, Violation, ensure};
@@ -128,7 +128,7 @@ impl Run {
         self.world.run_as_admin(machine, async move |thread| {
             let began = thread.now();
             backups::wind_down(thread, &control).await;
-            duties::leadership::hand_over(thread).await;
+            controllers::leadership::hand_over(thread).await;
             clients.is_closing.set(true);
             let closes = thread.now() + Duration::from_secs(1);
             while clients.pending.get() > 0 && thread.now() < closes {

@@ -235,7 +235,7 @@ async fn perform(thread: &Thread<'_>, step: Step) -> Result<(), Error> {
                 write_rate: Some(write_rate as i64),
                 ..ChangeTenantRequest::default()
             };
-            duties::tenants::change(thread, request).await.map_err(|_| Error::Interrupted)
+            controllers::tenants::change(thread, request).await.map_err(|_| Error::Interrupted)
         }
         Step::Put(key, size) => {
             let request =

@@ -1,6 +1,6 @@
 //! Damaged members that ask for their repair, and a run in which two faults come at once.
 //!
-//! Damaged machines and their leaders run [`duties::repair`] over the simulated network.
+//! Damaged machines and their leaders run [`controllers::repair`] over the simulated network.
 //! Damage either stops a member or lets it run on. Beside that the operator removes a member whose
 //! machine then asks to return, a copy of a member's directory asks in its name, and a learner is meant to remain one.
 //!
@@ -15,10 +15,10 @@ use std::collections::BTreeSet;
 
 use api::etcdserverpb::PutRequest;
 use apply::REPAIR_BLOCKED;
-use duties::joining::{ClusterToJoin, Condition, Grant};
-use duties::repair::RepairFiles as _;
-use duties::repair::rejoin::{self, RejoinError};
-use duties::{DutySettings, membership};
+use controllers::joining::{ClusterToJoin, Condition, Grant};
+use controllers::repair::RepairFiles as _;
+use controllers::repair::rejoin::{self, RejoinError};
+use controllers::{DutySettings, membership};
 use raft::ConfState;
 
 use super::applicants::{Joining, Outcome, RepairCounts};

@@ -9,7 +9,7 @@
 //! | no empty cluster begins beside backups | `bootstrap-beside-restore` |
 //! | all machines vote in the end, and one that loses its disk then joins the others | `bootstrap-without-all` |
 
-use duties::joining::ClusterToJoin;
+use controllers::joining::ClusterToJoin;
 
 use super::applicants::Joining;
 use super::checks::{Checked, ensure};

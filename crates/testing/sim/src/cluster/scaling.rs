@@ -2,9 +2,9 @@
 //!
 //! A removed member must stay out while its container restarts, and must vote again once it has a new pod.
 
+use controllers::joining::removed;
+use controllers::membership;
 use datadir::DataDir;
-use duties::joining::removed;
-use duties::membership;
 
 use super::applicants::{Joining, Outcome};
 use super::checks::{Checked, ensure};

@@ -4,9 +4,9 @@ use std::io::Cursor;
 use std::time::Duration;
 
 use apply::Failure;
-use duties::DutyFailure;
-use duties::compaction::compactor::NextStep;
-use duties::snapshots::SnapshotError;
+use controllers::DutyFailure;
+use controllers::compaction::compactor::NextStep;
+use controllers::snapshots::SnapshotError;
 use engine::{FlushPolicy, Pause};
 use raft::{Body, Message, NodeId, Snapshot};
 
@@ -150,7 +150,7 @@ impl Member {
         for shard in 0..self.shards.len() {
             thread.after(|env| env.random.below(SWEEP_INTERVAL), MemberEvent::Sweep(shard));
         }
-        duties::resume(thread, false);
+        controllers::resume(thread, false);
         thread.spawn(|thread| {
             let fail = move |failure| match failure {
                 DutyFailure::RemovedForRepair(_) => thread.after(|_| 1, MemberEvent::RestartForRepair),
@@ -160,7 +160,7 @@ impl Member {
                 failure => thread.env(|env| env.check(Err(Violation(format!("a member fails: {failure}"))))),
             };
             Box::pin(async move {
-                clock::race(duties::run(thread, fail), thread.member.duties.backups.serve(thread)).await;
+                clock::race(controllers::run(thread, fail), thread.member.duties.backups.serve(thread)).await;
                 Ok(())
             })
         });

@@ -122,7 +122,7 @@ async fn change_tenant(thread: &Thread<'_>, user: &str) -> Result<(), Error> {
             remove: random.one_in(4),
         }
     });
-    let _ = duties::tenants::change(thread, request).await;
+    let _ = controllers::tenants::change(thread, request).await;
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 
-use duties::start::{Answer, Data, Directory, Flags, Step, next_step};
+use controllers::start::{Answer, Data, Directory, Flags, Step, next_step};
 use engine::Pause;
 
 pub use run::Report;
@@ -224,7 +224,7 @@ impl World {
                 self.power_off(machine, false);
                 if self
                     .with_token(machine, |dir, token| {
-                        duties::joining::removed::record_removal(dir, token, id)
+                        controllers::joining::removed::record_removal(dir, token, id)
                     })
                     .is_some()
                 {

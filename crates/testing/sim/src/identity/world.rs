@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use apply::{Cluster, Member};
 use backup::Origin;
-use duties::identity::{DirectoryIds, Evidence, Identity, Probed, RECENT, Stop, Verdict, View, decide};
-use duties::joining::Known;
+use controllers::identity::{DirectoryIds, Evidence, Identity, Probed, RECENT, Stop, Verdict, View, decide};
+use controllers::joining::Known;
 use peer::{Greeting, Refusal};
 use raft::quorum::majority;
 use testkit::Random;
@@ -263,7 +263,7 @@ impl World {
     fn request(&mut self, from: usize, peer: usize, to: u64, is_stream: bool) -> Result<(), Refusal> {
         let Machine { disk, identity, .. } = &self.machines[from];
         let (id, origin) = (disk.id, identity.origin_name().map(str::to_owned));
-        let directories = duties::identity::present(identity.directories(), to);
+        let directories = controllers::identity::present(identity.directories(), to);
         let Machine { disk, identity, has_leader, sources, .. } = &mut self.machines[peer];
         if disk.is_etcd {
             return if disk.id == to { Ok(()) } else { Err(Refusal::Misaddressed) };
@@ -305,9 +305,9 @@ impl World {
         if disk.id != to || disk.cluster.members.contains_key(&stranger.disk.id) {
             return Ok(());
         }
-        let has_met = duties::identity::is_known_by(
+        let has_met = controllers::identity::is_known_by(
             identity.directories(),
-            duties::identity::present(stranger.identity.directories(), to),
+            controllers::identity::present(stranger.identity.directories(), to),
         );
         let evidence =
             Evidence::Stranger { theirs: &stranger.disk.known(), has_met, responding: &[stranger.disk.id] };

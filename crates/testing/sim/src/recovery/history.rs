@@ -1,7 +1,7 @@
 //! The logs that a cluster leaves behind. Raft is a model here: elections, appends and commits happen in a random order.
 
 use api::etcdserverpb::{LeaseGrantRequest, PutRequest};
-use duties::startup::founding_entries;
+use controllers::startup::founding_entries;
 use raft::{Entry, EntryKind, Index, Term};
 use testkit::Random;
 

@@ -1,4 +1,4 @@
-//! Simulates the recovery of a lost cluster, against `duties::recovery` and `apply::recovery` as they ship.
+//! Simulates the recovery of a lost cluster, against `controllers::recovery` and `apply::recovery` as they ship.
 //!
 //! A seed chooses the history, what survives and how far it lags, whether a voter is forced or a replica promoted, and where the power
 //! fails meanwhile. The recovered process has a real WAL and store. The survivors are lists of entries, and one may be of another
@@ -18,10 +18,10 @@ use std::cell::Cell;
 
 use apply::recovery::{Facts, Surviving, Verdict, Way};
 use backend::Backend;
-use duties::DutySettings;
-use duties::recovery::survivors::{Batch, Reach, Survivor, Tail, compare};
-use duties::recovery::{apply_all, forced, keep};
-use duties::startup::StoredMember;
+use controllers::DutySettings;
+use controllers::recovery::survivors::{Batch, Reach, Survivor, Tail, compare};
+use controllers::recovery::{apply_all, forced, keep};
+use controllers::startup::StoredMember;
 use futures_util::FutureExt as _;
 use mvcc::{KeyRange, RangeQuery};
 use raft::{Entry, Index, Term};

@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clock::Clock as _;
-use duties::Latch;
+use controllers::Latch;
 use raft::{Entry, EntryKind, Index, Term};
 use replica::wire::{Call, NextPiece, Position, Request, Response};
 use replica::{Feed, Forwarded, Learned, Upstream};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use api::cairnpb::Replica;
 use apply::{Lineage, Succession};
 use clock::Clock;
-use duties::Latch;
+use controllers::Latch;
 use prost::Message as _;
 use raft::{Entry, Index, SnapshotMeta, Term};
 use replica::wire::{Call, NextPiece, Piece, Position, Reason, Refusal, Request, Response};
@@ -160,7 +160,7 @@ impl Host for Process {
     }
 
     fn timeouts(&self) -> (Duration, Duration) {
-        (Duration::from_secs(1), duties::request_timeout(Duration::from_secs(1)))
+        (Duration::from_secs(1), controllers::request_timeout(Duration::from_secs(1)))
     }
 
     fn obstacle(&self) -> Option<Refusal> {

@@ -5,7 +5,7 @@ use std::io::Cursor;
 use api::etcdserverpb::PutRequest;
 use api::raftpb::{ConfChange, ConfChangeType};
 use apply::Member;
-use duties::recovery::apply_all;
+use controllers::recovery::apply_all;
 use mvcc::{KeyRange, RangeQuery};
 use prost::Message as _;
 use raft::{Entry, EntryKind, HardState, Term};

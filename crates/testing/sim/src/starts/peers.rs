@@ -5,8 +5,8 @@ use std::io;
 use api::access::Route;
 use apply::Member;
 use bytes::Bytes;
-use duties::calls::{CLUSTER_ID, hex};
-use duties::joining::Grant;
+use controllers::calls::{CLUSTER_ID, hex};
+use controllers::joining::Grant;
 use http::{Request, Response};
 use peer::client::ClientError;
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use client::{FailedAttempt, Settings};
 use discovery::Resolver;
-use go::flags::Flags;
+use go_compat::flags::Flags;
 use tls::Client as Tls;
 
 use crate::base::command::Call;
@@ -55,7 +55,7 @@ impl<'a> Secure<'a> {
         };
         let client = Tls::new(settings).map_err(|error| match error {
             tls::Error::File { path, error } => {
-                Failure::args(format!("open {}: {}", path.display(), go::system_words(&error)))
+                Failure::args(format!("open {}: {}", path.display(), go_compat::system_words(&error)))
             }
             error => Failure::args(error),
         })?;

@@ -6,7 +6,7 @@ use api::etcdserverpb::{
     PutResponse, RangeResponse, ResponseHeader, StatusResponse, TxnResponse,
 };
 use api::mvccpb::KeyValue;
-use go::quote;
+use go_compat::quote;
 
 use super::Printer;
 use super::answer::{Health, Printable};
@@ -116,11 +116,11 @@ impl Page<'_> {
 
     fn key(&mut self, before: &str, kv: &KeyValue) {
         let out = &mut *self.out;
-        go::write_quoted(&kv.key, &mut out.text("\"").text(before).text("Key\" : ").buffer);
+        go_compat::write_quoted(&kv.key, &mut out.text("\"").text(before).text("Key\" : ").buffer);
         out.text("\n\"").text(before).text("CreateRevision\" : ").number(kv.create_revision);
         out.text("\n\"").text(before).text("ModRevision\" : ").number(kv.mod_revision);
         out.text("\n\"").text(before).text("Version\" : ").number(kv.version);
-        go::write_quoted(&kv.value, &mut out.text("\n\"").text(before).text("Value\" : ").buffer);
+        go_compat::write_quoted(&kv.value, &mut out.text("\n\"").text(before).text("Value\" : ").buffer);
         out.text("\n\"").text(before).text("Lease\" : ");
         if self.hex {
             write!(out, "{:016x}", kv.lease);

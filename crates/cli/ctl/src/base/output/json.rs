@@ -6,7 +6,7 @@ use api::etcdserverpb::response_op::Response;
 use api::etcdserverpb::{DeleteRangeResponse, RangeResponse, ResponseHeader, TxnResponse};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use go::json_string;
+use go_compat::json_string;
 use prost::Message;
 use protojson::{Kind, Object, Style};
 

@@ -144,7 +144,7 @@ impl Page<'_> {
         let both: &[&[u8]] = if self.value_only { &[&kv.value] } else { &[&kv.key, &kv.value] };
         for bytes in both {
             if self.hex {
-                go::write_hex_escapes(bytes, &mut self.out.buffer);
+                go_compat::write_hex_escapes(bytes, &mut self.out.buffer);
             } else {
                 self.add(bytes);
             }

@@ -1,7 +1,7 @@
 //! `diff`: which keys differ between two revisions.
 
 use api::cairnpb::{DiffRequest, Difference};
-use go::quote;
+use go_compat::quote;
 use kubernetes::Show;
 
 use crate::base::command::Call;

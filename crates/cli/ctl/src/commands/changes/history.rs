@@ -3,8 +3,8 @@
 use api::cairnpb::{HistoryRequest, HistoryResponse, Version};
 use api::etcdserverpb::RangeRequest;
 use bytes::Bytes;
-use go::text;
-use when::Time;
+use go_compat::text;
+use timespec::Time;
 
 use super::diff::{object_diff, value};
 use crate::base::command::Call;

@@ -29,8 +29,8 @@ use api::cairnpb::{DiffRequest, Difference};
 use api::etcdserverpb::{RangeRequest, StatusRequest};
 use api::undo::PlanSum;
 use bytes::Bytes;
-use changes::undo::{Command, Extent, Keys};
-use go::text;
+use change_log::undo::{Command, Extent, Keys};
+use go_compat::text;
 use kubernetes::{Container, is_encrypted};
 
 use self::backup::Backup;

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use api::cairnpb::MemoryBudget;
-use go::json_string;
+use go_compat::json_string;
 
 use crate::base::output;
 use crate::base::sheet::{self, Sheet};

@@ -9,7 +9,7 @@ use api::cairnpb::{CertificateExpiry, Certificates, OverviewResponse, Problem};
 use api::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest};
 use api::problems::{Kind, Severity, of_certificates};
 use futures_util::future::{join, join_all};
-use go::json_string;
+use go_compat::json_string;
 
 use super::agreement::Agreement;
 use crate::base::client::Client;

@@ -5,7 +5,7 @@ use api::cairnpb::{ClientConnection, ClientWatch, ClientsRequest, ClientsRespons
 use api::clients::MAX_ROWS;
 use api::key_range::prefix_end;
 use bytes::Bytes;
-use go::flags::Kind;
+use go_compat::flags::Kind;
 
 use crate::base::command::{Call, Command, Run, group};
 use crate::base::failure::Failure;
@@ -44,7 +44,7 @@ const KEYS_WIDTH: usize = 80;
 async fn clients(mut call: Call) -> Result<(), Failure> {
     let prefix = match &call.args[..] {
         [] => Bytes::new(),
-        [prefix] => go::text::bytes(prefix),
+        [prefix] => go_compat::text::bytes(prefix),
         _ => return Err(Failure::args("clients accepts one key or prefix, or none for all connections")),
     };
     let limit = match call.flags.uint("limit") {

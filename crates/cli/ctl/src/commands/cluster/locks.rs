@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use api::cairnpb::{Author, LocksRequest, LocksResponse, Waiter};
 use bytes::Bytes;
-use go::flags::Kind;
-use go::text;
+use go_compat::flags::Kind;
+use go_compat::text;
 
 use crate::base::command::{Call, Command, Run, group};
 use crate::base::failure::Failure;

@@ -2,7 +2,7 @@
 
 use api::activity::{SLOW_REQUEST, shown_duration};
 use api::cairnpb::{Lock, LocksRequest, SlowRequest, SlowResponse, TimedRequest};
-use go::flags::Kind;
+use go_compat::flags::Kind;
 
 use super::clients::shown_range;
 use crate::base::command::{Call, Command, Run, group};

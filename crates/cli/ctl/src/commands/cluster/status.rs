@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use api::cairnpb::{Backup, Cause, KeptHistory, OverviewResponse, Problem};
 use api::etcdserverpb::{AlarmRequest, AlarmType};
 use api::problems::Severity;
-use go::json_string;
-use when::Time;
+use go_compat::json_string;
+use timespec::Time;
 
 use super::agreement::Agreement;
 use super::budget::Budgets;

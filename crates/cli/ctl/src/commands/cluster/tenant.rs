@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use api::cairnpb::{ChangeTenantRequest, ChangeTenantResponse, OverviewResponse, Tenant};
 use api::tenants::WARN_PERCENT;
 use apply::tenancy::{Tenants, ends_with_separator};
-use go::flags::Flags;
+use go_compat::flags::Flags;
 
 use self::plan::{Change, Step};
 use crate::base::client::Error;
@@ -125,7 +125,7 @@ async fn set(mut call: Call) -> Result<(), Failure> {
         given("write-rate").map(|text| size("write-rate", text.trim_end_matches("/s"))).transpose()?;
     let request = ChangeTenantRequest {
         name: name.clone(),
-        prefix: given("prefix").map(go::text::bytes),
+        prefix: given("prefix").map(go_compat::text::bytes),
         quota: given("quota").map(|text| size("quota", text)).transpose()?,
         write_rate,
         user: given("user").map(str::to_owned),
@@ -212,7 +212,7 @@ fn shown_rate(tenant: &Tenant) -> Option<String> {
 }
 
 fn size(flag: &str, text: &str) -> Result<i64, Failure> {
-    let bytes = go::size::parse(text.trim()).and_then(|bytes| i64::try_from(bytes).ok());
+    let bytes = go_compat::size::parse(text.trim()).and_then(|bytes| i64::try_from(bytes).ok());
     bytes.ok_or_else(|| Failure::args(format!("--{flag}: {text:?} is not a size such as 500MiB or 2GB")))
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use api::activity::shown_duration;
 use api::cairnpb::{TopBy, TopRequest, TopResponse, TopRow};
 use bytes::Bytes;
-use go::json_string;
+use go_compat::json_string;
 use rustix::termios::{LocalModes, tcgetpgrp};
 use tokio::sync::oneshot;
 use tokio::time::{MissedTickBehavior, interval};
@@ -124,7 +124,7 @@ impl Merged {
         }
         format!(
             "{}  {members}, last {:.0} s: {} requests and events/s\n{}{}\n",
-            when::Time::local(moment::now()),
+            timespec::Time::local(moment::now()),
             self.seconds,
             rate(self.total.calls()),
             self.budgets.summary(),
@@ -203,7 +203,7 @@ fn rate(rate: f64) -> String {
 pub(super) async fn top(mut call: Call) -> Result<(), Failure> {
     let prefix = match &call.args[..] {
         [] => Bytes::new(),
-        [prefix] => go::text::bytes(prefix),
+        [prefix] => go_compat::text::bytes(prefix),
         _ => return Err(Failure::args("top accepts one prefix, or none for all keys")),
     };
     let (by, head) = match call.flags.text("by") {

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use api::cairnpb::{LargestRequest, SearchRequest, Usage, UsageRequest, UsageResponse};
 use bytes::Bytes;
-use go::text;
+use go_compat::text;
 
 use super::tenant;
 use crate::base::command::Call;

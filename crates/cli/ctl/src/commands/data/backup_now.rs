@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use api::cairnpb::{BackUpRequest, BackUpResponse};
-use go::json_string;
+use go_compat::json_string;
 use tokio::time::Instant;
 
 use crate::base::command::{Call, Command, Run};

@@ -23,7 +23,7 @@ mod verification;
 
 use std::collections::BTreeMap;
 
-use go::flags::Kind as Holds;
+use go_compat::flags::Kind as Holds;
 
 use crate::base::command::{Call, Command, Run};
 use crate::base::failure::{BAD_FEATURE, ERROR, Failure};

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use api::etcdserverpb::{CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest};
 use api::key_range::prefix_end;
 use bytes::Bytes;
-use go::quote;
+use go_compat::quote;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::Instant as Until;
 

@@ -4,7 +4,7 @@ use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
 
-use go::{quote, system_words};
+use go_compat::{quote, system_words};
 
 /// Go's message for a program that failed.
 pub(crate) fn exit_message(status: ExitStatus) -> String {

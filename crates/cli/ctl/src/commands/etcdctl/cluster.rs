@@ -7,7 +7,7 @@ use api::etcdserverpb::downgrade_request::DowngradeAction;
 use api::etcdserverpb::{
     AlarmRequest, AlarmResponse, DefragmentRequest, DowngradeRequest, MoveLeaderRequest, StatusRequest,
 };
-use go::show_duration;
+use go_compat::show_duration;
 use tokio::time::Instant as Until;
 
 use super::endpoint::endpoints;

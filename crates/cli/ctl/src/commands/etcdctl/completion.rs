@@ -2,8 +2,8 @@
 
 use clap::{Arg, ArgAction};
 use clap_complete::{Shell, generate};
-use go::flags::{Flag, Kind};
-use go::quote;
+use go_compat::flags::{Flag, Kind};
+use go_compat::quote;
 
 use crate::base::command::{Call, Command};
 use crate::base::failure::Failure;

@@ -7,7 +7,7 @@ use api::etcdserverpb::{
     AlarmRequest, AlarmType, HashKvRequest, Member, MemberListRequest, RangeRequest, StatusRequest,
 };
 use futures_util::future::join_all;
-use go::show_duration;
+use go_compat::show_duration;
 use tokio::time::Instant as Until;
 
 use crate::base::client::{Client, Settings};

@@ -11,8 +11,8 @@ use api::etcdserverpb::{
 use api::key_range::prefix_end;
 use bytes::Bytes;
 use futures_util::stream;
-use go::flags::{Flag, Flags, Kind};
-use go::{int, quote, text};
+use go_compat::flags::{Flag, Flags, Kind};
+use go_compat::{int, quote, text};
 
 use crate::base::command::{Call, is_borrowed};
 use crate::base::failure::{BAD_FEATURE, ERROR, Failure};

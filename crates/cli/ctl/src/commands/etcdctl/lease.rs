@@ -1,7 +1,7 @@
 //! `lease grant`, `revoke`, `timetolive`, `list` and `keep-alive`.
 
 use api::etcdserverpb::{LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest};
-use go::int;
+use go_compat::int;
 
 use crate::base::client::lease::KeepAlive;
 use crate::base::command::Call;

@@ -4,7 +4,7 @@ use api::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MemberUpdateRequest, StatusRequest,
 };
-use go::{quote, uint};
+use go_compat::{quote, uint};
 use tokio::time::Instant;
 
 use super::kv::is_serializable;

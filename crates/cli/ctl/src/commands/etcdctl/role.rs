@@ -8,8 +8,8 @@ use api::etcdserverpb::{
 };
 use api::key_range::prefix_end;
 use bytes::Bytes;
-use go::flags::Flags;
-use go::text;
+use go_compat::flags::Flags;
+use go_compat::text;
 
 use crate::base::command::Call;
 use crate::base::failure::Failure;

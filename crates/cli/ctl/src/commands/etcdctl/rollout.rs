@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use api::etcdserverpb::{Member, MemberListRequest, MemberRemoveRequest};
 use futures_util::future::join_all;
-use go::flags::{Flag, Kind};
+use go_compat::flags::{Flag, Kind};
 use tokio::time::{Instant, sleep};
 
 use self::plan::{Doubt, Obstacle, Pod, Step, View};

@@ -10,8 +10,8 @@ use api::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use api::{Method, human_size};
 use bolt::digest::Digest;
 use futures_util::stream;
-use go::flags::Flag;
-use go::{show_duration, system_words};
+use go_compat::flags::Flag;
+use go_compat::{show_duration, system_words};
 
 use crate::base::cleanup::Unfinished;
 use crate::base::client::{Answers, Client, Error};

@@ -1,6 +1,6 @@
 //! Splits lines of interactive commands into words, exactly as etcdctl does: any other rule changes keys and values.
 
-use go::{text, unquote};
+use go_compat::{text, unquote};
 
 /// Splits a line at ASCII white space. A word that begins with a quote ends with the next such quote. In double quotes it is parsed as
 /// in Go, in single quotes it is taken literally. A quote without its partner is dropped.

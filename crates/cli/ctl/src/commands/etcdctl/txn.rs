@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{Compare, RequestOp, TxnRequest};
-use go::flags::Flags;
-use go::{int, quote, text};
+use go_compat::flags::Flags;
+use go_compat::{int, quote, text};
 use tokio::task::spawn_blocking;
 
 use super::kv;
@@ -109,7 +109,7 @@ async fn operation(line: &str, root: &'static Command) -> Result<RequestOp, Fail
     if words.len() < 2 {
         return Err(wrong("compare request"));
     }
-    let (path, rest) = go::command::find(root, &words);
+    let (path, rest) = go_compat::command::find(root, &words);
     let (Some(command), true) = (path.get(1), path.len() == 2) else { return Err(wrong("request")) };
     let mut flags = Flags::new(command.flags.iter().collect());
     let args = flags.parse(&rest).map_err(|_| wrong("request"))?;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use api::etcdserverpb::WatchCreateRequest;
 use api::key_range::prefix_end;
 use bytes::Bytes;
-use go::flags::{Flag, Flags};
-use go::{quote, text};
+use go_compat::flags::{Flag, Flags};
+use go_compat::{quote, text};
 use tokio::sync::{Notify, mpsc};
 
 use super::child::{exit_message, spawn_error};
@@ -217,7 +217,7 @@ fn open(
     root: &'static Command,
 ) -> Result<(Watch, Vec<String>), (u8, String)> {
     let name = ["watch".to_owned()];
-    let (path, _) = go::command::find(root, &name);
+    let (path, _) = go_compat::command::find(root, &name);
     let own = path.last().map(|command| command.flags.iter().collect()).unwrap_or_default();
     let mut flags = Flags::new(own);
     let bad = |message| (BAD_ARGS, message);

@@ -19,7 +19,7 @@ pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
             "export needs exactly one prefix, and prints to standard output; the prefix \"\" means all keys",
         ));
     };
-    let prefix = go::text::bytes(prefix);
+    let prefix = go_compat::text::bytes(prefix);
     let cluster = Cluster::connect(&mut call).await?;
     sheet::is_json(&cluster.output, "export")?;
     cluster.require_current()?;
@@ -75,7 +75,7 @@ fn field(name: &str, bytes: &[u8], out: &mut Printer) {
     let is_binary = |letter: char| letter.is_control() && !matches!(letter, '\n' | '\r' | '\t');
     out.text("\"").text(name);
     match std::str::from_utf8(bytes) {
-        Ok(text) if go::text::is_printable_ascii(bytes) || !text.contains(is_binary) => {
+        Ok(text) if go_compat::text::is_printable_ascii(bytes) || !text.contains(is_binary) => {
             // A vector accepts all bytes.
             let _ = serde_json::to_writer(&mut out.text("\": ").buffer, text);
         }

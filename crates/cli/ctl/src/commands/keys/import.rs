@@ -15,7 +15,7 @@ use api::etcdserverpb::StatusRequest;
 use api::mvccpb::KeyValue;
 use api::tenants::is_compaction_counter;
 use api::undo::is_lock;
-use go::text;
+use go_compat::text;
 
 use self::formats::Entry;
 use self::probe::{Found, Probe};

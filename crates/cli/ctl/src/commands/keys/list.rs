@@ -10,7 +10,7 @@ use api::etcdserverpb::LeaseTimeToLiveRequest;
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use go::text;
+use go_compat::text;
 
 use crate::base::command::Call;
 use crate::base::failure::Failure;
@@ -151,7 +151,8 @@ impl Entry {
     fn row(&self, ttls: &Ttls) -> Vec<String> {
         let name = sheet::key(self.name());
         let Entry::Key(pair) = self else { return vec![name, "-".into(), "-".into(), String::new()] };
-        let ttl = ttls.get(&pair.lease).map(|ttl| go::duration::show(ttl.saturating_mul(1_000_000_000)));
+        let ttl =
+            ttls.get(&pair.lease).map(|ttl| go_compat::duration::show(ttl.saturating_mul(1_000_000_000)));
         let size = sheet::size(pair.value.len() as i64);
         vec![name, size, ttl.unwrap_or_else(|| "-".to_owned()), one_line(&pair.value)]
     }

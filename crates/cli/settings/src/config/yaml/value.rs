@@ -6,7 +6,7 @@
 
 use std::rc::Rc;
 
-use go::size;
+use go_compat::size;
 use serde_json::Map;
 
 use super::tree::{Data, Node};
@@ -56,7 +56,7 @@ pub fn spelled(flag: &Flag, text: &str) -> Result<String, String> {
     let word = text.trim();
     let (spelled, expected) = match flag.kind {
         Kind::Bool => (boolean(word).map(|value| value.to_string()), "true or false"),
-        Kind::Duration => (with_days(word).map(go::duration::show), "a duration such as 30s or 8h"),
+        Kind::Duration => (with_days(word).map(go_compat::duration::show), "a duration such as 30s or 8h"),
         Kind::Unsigned | Kind::Unsigned32 | Kind::Signed | Kind::Millis | Kind::Seconds => {
             let expected = if size::counts_bytes(flag.name) {
                 "a number of bytes, or a size such as 8GiB"
@@ -127,7 +127,7 @@ fn counted(flag: &Flag, word: &str) -> Option<i128> {
 
 /// A duration as on the command line, in nanoseconds. It may also have blanks, days and weeks: `7d`, `1d 12h`, `2w`.
 fn with_days(word: &str) -> Option<i64> {
-    go::duration::parse_with_days(&word.replace(' ', ""))?.try_into().ok()
+    go_compat::duration::parse_with_days(&word.replace(' ', ""))?.try_into().ok()
 }
 
 /// Nanoseconds, or a duration as on the command line.
@@ -155,7 +155,7 @@ fn text(flag: &Flag, node: &Node) -> Option<String> {
     let is_list = is_pairs || matches!(flag.kind, Kind::Urls | Kind::Origins | Kind::Set);
     match &node.data {
         Data::Scalar(text) if flag.name == "auto-compaction-retention" && text.contains(['d', 'w']) => {
-            Some(with_days(text).map_or_else(|| text.clone(), go::duration::show))
+            Some(with_days(text).map_or_else(|| text.clone(), go_compat::duration::show))
         }
         // A template may have written a large number with an exponent.
         Data::Scalar(text) if flag.name == "auto-compaction-retention" && text.contains(['e', '_', '.']) => {

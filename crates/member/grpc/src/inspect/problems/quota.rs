@@ -4,8 +4,8 @@ use api::binary_size;
 use api::cairnpb::Problem;
 use api::etcdserverpb::AlarmType;
 use api::problems::{self, Kind};
-use duties::CompactionHost;
-use duties::compaction::quota::{ROOM, WARN, percent};
+use controllers::CompactionHost;
+use controllers::compaction::quota::{ROOM, WARN, percent};
 use mvcc::KeyRange;
 use server::Member;
 

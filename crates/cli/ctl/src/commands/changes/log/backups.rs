@@ -14,7 +14,7 @@ use std::os::unix::fs::FileExt as _;
 use api::cairnpb::{LogEntry, LogRequest, LogResponse, Tenant};
 use apply::Shared;
 use backup::{Error, History, Observer, Until, Wanted, Written, described};
-use changes::Filter;
+use change_log::Filter;
 use futures_util::FutureExt as _;
 use mvcc::Store;
 use prost::Message as _;

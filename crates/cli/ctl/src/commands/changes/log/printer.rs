@@ -2,10 +2,10 @@
 
 use api::cairnpb::{Author, LogEntry, Tenant};
 use bytes::Bytes;
-use changes::undo::{Command, Keys, deleted_container, key_count};
-use go::json_string;
+use change_log::undo::{Command, Keys, deleted_container, key_count};
+use go_compat::json_string;
 use kubernetes::{Container, ROOT};
-use when::Time;
+use timespec::Time;
 
 use crate::base::command::Call;
 use crate::base::failure::Failure;

@@ -1,9 +1,9 @@
 //! The revisions at which a namespace or a definition was deleted, and what to tell the user if they are unclear.
 
 use api::cairnpb::Version;
-use changes::undo::Extent;
+use change_log::undo::Extent;
 use kubernetes::Container;
-use when::Time;
+use timespec::Time;
 
 use super::beginning::{self, Deletion};
 use super::history::History;

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use api::etcdserverpb::RangeRequest;
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
-use changes::undo::{Command, Extent, Keys};
+use change_log::undo::{Command, Extent, Keys};
 use kubernetes::{Container, Path};
 
 use super::Undo;

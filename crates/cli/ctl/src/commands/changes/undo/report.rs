@@ -1,6 +1,6 @@
 //! What `undo` prints about its steps.
 
-use go::json_string;
+use go_compat::json_string;
 
 use super::obstacles::Obstacles;
 use crate::base::output::Printer;

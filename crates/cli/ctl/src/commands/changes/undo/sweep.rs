@@ -11,7 +11,7 @@ use std::time::Duration;
 use api::cairnpb::Difference;
 use api::undo::PlanSum;
 use bytes::Bytes;
-use changes::undo::Extent;
+use change_log::undo::Extent;
 use kubernetes::{Container, Path, is_encrypted};
 use tokio::time::{Instant, sleep};
 

@@ -13,7 +13,7 @@ use api::leasepb::Lease;
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use go::{json_string, system_words};
+use go_compat::{json_string, system_words};
 use prost::Message as _;
 
 use super::{connect, refusal};

@@ -164,7 +164,9 @@ pub(super) fn read(input: &mut dyn Read, visit: Visit<'_>) -> Result<About, Flaw
             about.notes.insert("the file is `null`, which `jq .kvs` prints if it finds no keys");
         }
         Some(byte) => {
-            return Err(scanner.flaw(format!("the file begins with {}; {EXPECTED}", go::quote(&[byte]))));
+            return Err(
+                scanner.flaw(format!("the file begins with {}; {EXPECTED}", go_compat::quote(&[byte])))
+            );
         }
         None => return Err(scanner.flaw("the file is empty")),
     }

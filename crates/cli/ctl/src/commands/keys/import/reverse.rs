@@ -3,7 +3,7 @@
 use api::cairnpb::{DiffRequest, Difference};
 use api::undo::PlanSum;
 use bytes::Bytes;
-use changes::undo::{Command, Extent, Keys};
+use change_log::undo::{Command, Extent, Keys};
 
 use crate::base::client::Error;
 use crate::base::shell;

@@ -45,7 +45,7 @@ impl<'a> Scanner<'a> {
     fn read(&mut self, most: u64) -> Result<Vec<u8>, Flaw> {
         let mut bytes = Vec::with_capacity(most as usize);
         let result: io::Result<usize> = Read::take(&mut *self.input, most).read_to_end(&mut bytes);
-        result.map(|_| bytes).map_err(|error| self.flaw(go::system_words(&error)))
+        result.map(|_| bytes).map_err(|error| self.flaw(go_compat::system_words(&error)))
     }
 
     /// Reads the next chunk if this one is used up. False at the end of the file.

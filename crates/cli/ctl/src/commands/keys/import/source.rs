@@ -9,8 +9,8 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write as _};
 
 use bytes::{Bytes, BytesMut};
-use go::flags::Flags;
-use go::text;
+use go_compat::flags::Flags;
+use go_compat::text;
 use tempfile::SpooledTempFile;
 
 use super::formats::{self, About, Entry};
@@ -43,7 +43,7 @@ fn refusal(name: &str, line: u64, why: &str) -> Failure {
 fn no_copy(error: &io::Error) -> String {
     format!(
         "cannot write a temporary file ({}); set TMPDIR to a writable directory with free space",
-        go::system_words(error)
+        go_compat::system_words(error)
     )
 }
 
@@ -87,7 +87,7 @@ impl Source {
         if to.is_empty() && (flags.is_given("to-prefix") || flags.is_given("from-prefix")) {
             return Err(Failure::args("--to-prefix must not be empty, and --from-prefix needs --to-prefix"));
         }
-        let unreadable = |error: io::Error| format!("open {path}: {}", go::system_words(&error));
+        let unreadable = |error: io::Error| format!("open {path}: {}", go_compat::system_words(&error));
         let (name, mut input): (&str, Box<dyn Read>) = match path {
             "-" => ("standard input", Box::new(io::stdin())),
             _ => (path, Box::new(File::open(path).map_err(unreadable)?)),

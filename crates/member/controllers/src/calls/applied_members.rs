@@ -1,0 +1,65 @@
+//! What a member has made of the changes of members so far, for one that applies a [doubtful](apply::Doubts) entry after etcd has left.
+//!
+//! The response waits for nothing, since all members may be asking each other about the same entry.
+
+use std::collections::BTreeSet;
+
+use apply::Evidence;
+use bytes::Bytes;
+use go_compat::page::reply;
+use http::{Response, StatusCode};
+use peer::client;
+use raft::Index;
+use serde::{Deserialize, Serialize};
+
+use super::members::PROBE_TIMEOUT;
+use super::{JSON, Signing, Transport};
+use crate::LocalMember;
+
+const APPLIED_MEMBERS: &str = api::access::Route::AppliedMembers.path();
+
+#[derive(Serialize, Deserialize)]
+struct AppliedMembers {
+    cluster_id: u64,
+    /// The sets include at least the entries up to this one.
+    applied: u64,
+    voters: BTreeSet<u64>,
+    learners: BTreeSet<u64>,
+    removed: BTreeSet<u64>,
+}
+
+pub(super) fn respond(member: &impl LocalMember) -> Response<Bytes> {
+    let applied = member.raft().applied();
+    let cluster = member.cluster();
+    let ids = |learner| {
+        cluster.members.values().filter(|one| one.is_learner == learner).map(|one| one.id).collect()
+    };
+    let members = AppliedMembers {
+        cluster_id: member.engine().cluster_id(),
+        applied,
+        voters: ids(false),
+        learners: ids(true),
+        removed: cluster.removed.iter().copied().collect(),
+    };
+    reply(StatusCode::OK, JSON, apply::to_json(&members).to_vec())
+}
+
+/// What the member at `url` knows of `id`. None unless it is of this cluster, and has applied `entry`.
+pub async fn ask(
+    network: &impl Transport,
+    url: &str,
+    cluster_id: u64,
+    entry: Index,
+    id: u64,
+) -> Option<Evidence> {
+    let response =
+        network.send(url, client::get(APPLIED_MEMBERS), Signing::Signed, PROBE_TIMEOUT).await.ok()?;
+    let theirs = apply::from_json::<AppliedMembers>(response.body())
+        .filter(|theirs| theirs.cluster_id == cluster_id && theirs.applied >= entry.0)?;
+    let sets = [
+        (theirs.voters, Evidence::Voter),
+        (theirs.learners, Evidence::Learner),
+        (theirs.removed, Evidence::Removed),
+    ];
+    Some(sets.iter().find(|(ids, _)| ids.contains(&id)).map_or(Evidence::Absent, |(_, evidence)| *evidence))
+}

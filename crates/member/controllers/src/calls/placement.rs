@@ -1,0 +1,74 @@
+//! The measurements by which a leader ranks the voters, and the patience that it passes to its successor.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use go_compat::page::{error, reply};
+use http::{Request, Response, StatusCode};
+use peer::client;
+use serde::{Deserialize, Serialize};
+
+use super::{JSON, TEXT};
+use crate::capabilities::{self, Obstacle};
+use crate::leadership::placement::report;
+use crate::leadership::ranking::{Patience, Report};
+use crate::{MembershipHost, RepairHost};
+
+const LATENCIES: &str = api::access::Route::Latencies.path();
+const APPOINTMENT: &str = api::access::Route::Appointment.path();
+
+/// How long a member may take to report. A longer wait would delay the next survey.
+const TIMEOUT: Duration = Duration::from_secs(4);
+
+/// What a leader passes to its successor.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Appointment {
+    pub(crate) term: u64,
+    pub(crate) patience: Patience,
+    /// The recent moves because of bad links.
+    #[serde(default)]
+    pub(crate) escapes: u32,
+}
+
+pub(super) fn respond(host: &impl RepairHost) -> Response<Bytes> {
+    reply(StatusCode::OK, JSON, apply::to_json(&report(host)))
+}
+
+pub(crate) async fn request(host: &impl MembershipHost, other: &apply::Member) -> Result<Report, Obstacle> {
+    let body = capabilities::probe(host, other, client::get(LATENCIES), TIMEOUT).await?;
+    let report = serde_json::from_slice::<Report>(&body).ok().filter(|report| report.member == other.id);
+    report.ok_or_else(|| Obstacle::Silent(capabilities::name(other)))
+}
+
+pub(super) fn respond_appointment(host: &impl MembershipHost, request: &Request<Bytes>) -> Response<Bytes> {
+    let Some(appointment) = apply::from_json(request.body()) else {
+        return error(StatusCode::BAD_REQUEST, "the request is malformed");
+    };
+    accept(host, &appointment);
+    reply(StatusCode::OK, TEXT, Bytes::new())
+}
+
+fn accept(host: &impl MembershipHost, new: &Appointment) {
+    if new.term == host.raft().term() {
+        let mut appointment = host.leadership().placement.appointment.lock();
+        *appointment = Some(*new).max(*appointment);
+    }
+}
+
+/// Sets the patience of `leader`, which has just taken over, for its term. A member that does not know the request never moves.
+pub(crate) async fn appoint(host: &impl MembershipHost, leader: u64, patience: Patience, escapes: u32) {
+    let (cluster, appointment) =
+        (host.cluster(), Appointment { term: host.raft().term(), patience, escapes });
+    if leader == host.id() {
+        return accept(host, &appointment);
+    }
+    let Some(member) = cluster.members.get(&leader) else { return };
+    let request = client::post(APPOINTMENT, JSON, apply::to_json(&appointment));
+    if let Err(Obstacle::Silent(name)) = capabilities::probe(host, member, request, TIMEOUT).await {
+        tracing::warn!(
+            name,
+            "cannot ask the new leader to keep the leadership; it may transfer the leadership to a member \
+             with lower latency"
+        );
+    }
+}

@@ -1,0 +1,84 @@
+//! Requests between members about damaged data ([`crate::repair`]). Only Cairn's members know them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use go_compat::page::{error, reply};
+use http::{Request, Response, StatusCode};
+use peer::client;
+
+use super::{JSON, Signing, TEXT, Transport, addressed, join};
+use crate::joining::{Condition, Grant, RepairError, RepairRequest};
+use crate::repair::{self, RepairHost, leader};
+
+/// Where the leader reports to a member that its data differ.
+const SUSPECTED: &str = api::access::Route::Suspected.path();
+
+/// Where a damaged member asks the leader for its repair.
+const REPAIR: &str = api::access::Route::Repair.path();
+
+/// Where a process reports its random number, and whether it is damaged.
+const CONDITION: &str = api::access::Route::Condition.path();
+
+/// How long a process may need to report its condition.
+const CONDITION_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) fn respond_condition(host: &impl RepairHost) -> Response<Bytes> {
+    reply(StatusCode::OK, JSON, apply::to_json(&repair::condition(host)))
+}
+
+/// The condition of the process at `url`. A process whose member does not run sends it with the status 503, and cannot sign.
+pub(crate) async fn request_condition(transport: &impl Transport, url: &str) -> Option<Condition> {
+    let response =
+        transport.send(url, client::get(CONDITION), Signing::Unsigned, CONDITION_TIMEOUT).await.ok()?;
+    apply::from_json(response.body())
+}
+
+pub(super) async fn respond_repair(host: &impl RepairHost, request: &Request<Bytes>) -> Response<Bytes> {
+    let Some(asked) = apply::from_json(request.body()) else {
+        return error(StatusCode::BAD_REQUEST, "the request is malformed");
+    };
+    match leader::grant(host, asked).await {
+        Ok(grant) => reply(StatusCode::OK, JSON, apply::to_json(&grant)),
+        Err(RepairError::NotLeader) => {
+            error(StatusCode::MISDIRECTED_REQUEST, "this member is not the leader")
+        }
+        Err(RepairError::Blocked(reason)) => error(StatusCode::CONFLICT, &reason),
+        Err(RepairError::Removed(reason)) => error(StatusCode::GONE, &reason),
+    }
+}
+
+/// Asks the member at `url` for a repair. None if it does not respond, or does not know the request.
+pub(crate) async fn request(
+    transport: &impl Transport,
+    url: &str,
+    request: &RepairRequest,
+) -> Option<Result<Grant, RepairError>> {
+    let request = client::post(REPAIR, JSON, apply::to_json(request));
+    let response = transport.send(url, request, Signing::Signed, join::ADMISSION_TIMEOUT).await.ok()?;
+    let text = || String::from_utf8_lossy(response.body()).trim().to_owned();
+    Some(match response.status() {
+        StatusCode::OK => Ok(apply::from_json(response.body())?),
+        StatusCode::NOT_FOUND => return None,
+        StatusCode::MISDIRECTED_REQUEST => Err(RepairError::NotLeader),
+        StatusCode::GONE => Err(RepairError::Removed(text())),
+        _ => Err(RepairError::Blocked(text())),
+    })
+}
+
+/// Has this member compare its data with the others'. The response says whether it can be repaired.
+pub(super) fn respond_suspicion(host: &impl RepairHost) -> Response<Bytes> {
+    reply(StatusCode::OK, TEXT, repair::suspect(host).to_string())
+}
+
+/// Reports a suspicion to the member `id` at `url`. None if it does not run there.
+pub(crate) async fn report_suspicion(
+    transport: &impl Transport,
+    url: &str,
+    id: u64,
+    limit: Duration,
+) -> Option<bool> {
+    let request = addressed(id, client::post(SUSPECTED, TEXT, ""));
+    let response = transport.send(url, request, Signing::Signed, limit).await.ok()?;
+    (response.status() != StatusCode::SERVICE_UNAVAILABLE).then(|| &response.body()[..] == b"true")
+}

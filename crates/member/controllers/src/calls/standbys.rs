@@ -1,0 +1,55 @@
+//! A replica tells the members where it is, so that they can ask it whether it was promoted once it falls silent.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use go_compat::page::{error, reply};
+use http::{Request, Response, StatusCode};
+use peer::client;
+use serde::{Deserialize, Serialize};
+
+use super::members::PROBE_TIMEOUT;
+use super::{JSON, Signing, TEXT, Transport};
+use crate::identity::note_standby;
+use crate::{IdentityHost, LocalMember};
+
+const STANDBYS: &str = api::access::Route::Standbys.path();
+
+pub(crate) const INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Serialize, Deserialize)]
+struct Report {
+    incarnation: u64,
+    peer_urls: Vec<String>,
+}
+
+pub(super) async fn respond(host: &impl IdentityHost, request: &Request<Bytes>) -> Response<Bytes> {
+    let Some(Report { incarnation, peer_urls }) = apply::from_json(request.body()) else {
+        return error(StatusCode::BAD_REQUEST, "the request is malformed");
+    };
+    if incarnation == host.cluster().lineage.incarnation {
+        note_standby(host, peer_urls).await;
+        return reply(StatusCode::OK, TEXT, Bytes::new());
+    }
+    error(
+        StatusCode::CONFLICT,
+        "this member belongs to another incarnation: the cluster or the replica was restored, recreated or \
+         promoted",
+    )
+}
+
+/// Reports a replica to all members, whichever source it follows.
+pub async fn report(replica: &(impl LocalMember + Transport)) -> Infallible {
+    loop {
+        let cluster = replica.cluster();
+        let peer_urls = replica.settings().peer_urls.clone();
+        let body = apply::to_json(&Report { incarnation: cluster.lineage.incarnation, peer_urls });
+        let post = || client::post(STANDBYS, JSON, body.clone());
+        let urls = cluster.members.values().flat_map(|member| &member.peer_urls);
+        // The next round repeats those that fail.
+        join_all(urls.map(|url| replica.send(url, post(), Signing::Signed, PROBE_TIMEOUT))).await;
+        crate::sleep_until_aligned_tick(replica, INTERVAL).await;
+    }
+}

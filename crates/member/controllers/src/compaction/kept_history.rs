@@ -1,0 +1,148 @@
+//! `--keep-history`: proposes the real compactions that follow the floors of clients (`apply::tenancy`).
+//!
+//! - The cluster keeps the longest time that a member asks for. So a rolling restart loses no history.
+//! - The leader compacts what has expired.
+//! - Space wins over history: any member or replica that is short of it compacts earlier, the oldest history first.
+
+use std::time::Duration;
+
+use api::etcdserverpb::CompactionRequest;
+use apply::StateChange;
+use apply::tenancy::{Tenancy, TenancyChange};
+
+use super::CompactionHost;
+use super::quota::percent;
+use crate::calls::keep_history;
+use crate::capabilities::Obstacle;
+use crate::{AutoCompaction, MembershipHost, sleep_until_aligned_tick};
+
+/// The intervals at which space is checked, and at which flags and times are.
+const SPACE_INTERVAL: Duration = Duration::from_secs(1);
+const TIME_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The percentage of the quota above which history is removed early.
+const QUOTA_PERCENT: u64 = 70;
+
+/// Follows the flags of the members and, on the leader, the time.
+pub(crate) async fn monitor_time(host: &(impl CompactionHost + MembershipHost)) {
+    loop {
+        sleep_until_aligned_tick(host, TIME_INTERVAL).await;
+        if host.cluster().lineage.fence.is_none() {
+            follow_flags(host).await;
+            compact_expired(host).await;
+        }
+    }
+}
+
+/// Proposes the longest time of all members, if this member's differs from the cluster's.
+pub(crate) async fn follow_flags(host: &(impl CompactionHost + MembershipHost)) {
+    let (own, kept) = (keep_history::own(host), host.cluster().tenancy.keep_history().as_secs());
+    let is_due = own > kept || own < kept && host.raft().is_leader();
+    let decision = if is_due { decide(own, kept, keep_history::request_all(host).await) } else { Ok(kept) };
+    let before = std::mem::replace(&mut *host.compaction().obstacle.lock(), decision.clone().err());
+    match decision {
+        Ok(seconds) if seconds != kept => {
+            // After a failure, the next turn tries again.
+            if host.commit(StateChange::from(TenancyChange::KeepHistory(seconds)), None).await.is_ok() {
+                let time = go_compat::show_duration(Duration::from_secs(seconds));
+                tracing::info!("keep-history" = time, "changed how long the cluster keeps history");
+            }
+        }
+        Err(obstacle) if before.as_ref() != Some(&obstacle) => {
+            tracing::warn!(reason = %obstacle, "the --keep-history of this member is not in effect");
+        }
+        Ok(_) | Err(_) => {}
+    }
+}
+
+/// The time rises only if all members know floors, and falls only if none may want more.
+fn decide(own: u64, kept: u64, others: Vec<Result<u64, Obstacle>>) -> Result<u64, Obstacle> {
+    others.into_iter().try_fold(own, |longest, other| match other {
+        Err(Obstacle::TooOld(_)) if own < kept => Ok(longest),
+        other => Ok(longest.max(other?)),
+    })
+}
+
+async fn compact_expired(host: &impl CompactionHost) {
+    let (cluster, compacted) = (host.cluster(), host.store().compact_revision());
+    let has_retention = host.settings().auto_compaction != AutoCompaction::Off;
+    if host.raft().is_leader()
+        && let Some(revision) = due(&cluster.tenancy, compacted, has_retention, |ago| host.revision_ago(ago))
+    {
+        // After a failure, the next turn tries again.
+        let _ = host.commit(CompactionRequest { revision, physical: false }, None).await;
+    }
+}
+
+/// The revision that the leader compacts now, if any. See [`Tenancy::expired`] and [`CompactionHost::revision_ago`].
+pub fn due(
+    tenancy: &Tenancy,
+    compacted: i64,
+    has_retention: bool,
+    revision_ago: impl Fn(Duration) -> Option<i64>,
+) -> Option<i64> {
+    // Each compaction walks the index, so history grows an eighth too long before the next one.
+    let is_due = tenancy.highest_floor() > compacted
+        && tenancy.expired(has_retention, |ago| revision_ago(ago + ago / 8)) > compacted;
+    is_due.then(|| tenancy.expired(has_retention, revision_ago)).filter(|revision| *revision > compacted)
+}
+
+/// Removes kept history while this member or replica is short of space.
+pub async fn monitor_space(host: &impl CompactionHost) {
+    if planted::is("history-never-cut") {
+        return;
+    }
+    loop {
+        sleep_until_aligned_tick(host, SPACE_INTERVAL).await;
+        let (cluster, compacted) = (host.cluster(), host.store().compact_revision());
+        if cluster.tenancy.highest_floor() <= compacted
+            || cluster.lineage.fence.is_some()
+            || shortage(host).await.is_none()
+        {
+            continue;
+        }
+        // The last compaction may free enough.
+        host.removed(compacted).await;
+        let Some(shortage) = shortage(host).await.filter(|_| host.store().compact_revision() == compacted)
+        else {
+            continue;
+        };
+        let reason = format!("{} {shortage}", host.settings().name);
+        if let Some((note, compaction)) = cluster.tenancy.next_cut(host.store(), &reason)
+            && host.commit(note, None).await.is_ok()
+            && host.commit(compaction, None).await.is_ok()
+        {
+            tracing::info!(
+                revision = compaction.revision,
+                reason,
+                "compacted kept history earlier than --keep-history asks for, to free space"
+            );
+        }
+    }
+}
+
+/// What this process is short of, as the predicate of a sentence.
+async fn shortage(host: &impl CompactionHost) -> Option<String> {
+    let (quota, used) = (host.engine().shared().quota.limit(), host.engine().backend().size_in_use());
+    match quota.filter(|quota| percent(used, *quota) >= QUOTA_PERCENT) {
+        Some(_) => Some(format!("has used {QUOTA_PERCENT}% of its --quota-backend-bytes")),
+        None => host.shortage().await.map(str::to_owned),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_time_of_all_members_counts() {
+        let (old, silent) = (|| Err(Obstacle::TooOld("m2".into())), || Err(Obstacle::Silent("m2".into())));
+        assert_eq!(decide(60, 0, vec![Ok(0), Ok(90)]), Ok(90));
+        assert_eq!(decide(0, 60, vec![Ok(0), Ok(60)]), Ok(60), "one member still asks for it");
+        assert_eq!(decide(0, 60, vec![Ok(0), Ok(0)]), Ok(0));
+        assert_eq!(decide(0, 60, vec![Ok(0), silent()]), silent(), "it may be restarting with the flag");
+        assert_eq!(decide(60, 0, vec![Ok(60), silent()]), silent());
+        assert_eq!(decide(60, 0, vec![Ok(60), old()]), old());
+        assert_eq!(decide(0, 60, vec![Ok(0), old()]), Ok(0), "it was rolled back first");
+    }
+}
