@@ -25,6 +25,8 @@ use crate::Port;
 const WINDOW: usize = 4 << 20;
 /// A connection may book the bandwidth this far ahead, so that a late wake-up does not leave the link idle.
 const BACKLOG: Duration = Duration::from_millis(10);
+/// More bytes than the head of any request between members has.
+const LONGEST_HEAD: usize = 16 << 10;
 
 /// How far the members are from each other. The default adds nothing to loopback.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -188,11 +190,16 @@ impl Links {
 async fn pass(caller: TcpStream, target: u16, owner: usize, state: watch::Receiver<State>) {
     let Ok(member) = TcpStream::connect((Ipv4Addr::LOCALHOST, target)).await else { return };
     let _ = (caller.set_nodelay(true), member.set_nodelay(true));
+    // A caller without a name counts as every member. So the link is checked only once the request has begun:
+    // otherwise, while one member is refused, the others could not reconnect to each other either.
+    let mut head = vec![0; LONGEST_HEAD];
+    let Ok(length) = caller.peek(&mut head).await else { return };
     let (from_caller, to_caller) = caller.into_split();
     let (from_member, to_member) = member.into_split();
     let name = Arc::new(OnceLock::new());
     let inward = Pump { owner, name: Arc::clone(&name), inward: true, state: state.clone() };
     let outward = Pump { owner, name: Arc::clone(&name), inward: false, state: state.clone() };
+    inward.read_name(&mut Vec::new(), &head[..length]);
     tokio::select! {
         () = inward.run(from_caller, to_member) => {}
         () = outward.run(from_member, to_caller) => {}
@@ -273,9 +280,7 @@ impl Pump {
     /// Looks for the header in the bytes so far.
     fn read_name(&self, head: &mut Vec<u8>, more: &[u8]) {
         const HEADER: &[u8] = b"x-server-from:";
-        /// More than the head of any request between members.
-        const LONGEST: usize = 16 << 10;
-        if head.len() > LONGEST {
+        if head.len() > LONGEST_HEAD {
             return;
         }
         head.extend_from_slice(more);
@@ -394,6 +399,22 @@ mod tests {
         let mut call = call(NAMED).await;
         call.links.set_both(0, 1, Link::Refused);
         assert!(read(&mut call.stream, 1).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn two_members_connect_while_a_third_is_refused() {
+        let ports = [Port::reserve().unwrap(), Port::reserve().unwrap()];
+        let links = Links::new().unwrap();
+        links.identify(0xa, 0);
+        links.add_front(1, &ports[0], &ports[1]).unwrap();
+        links.set_around(2, 3, Link::Refused);
+        let member = TcpListener::bind(ports[1].address()).await.unwrap();
+        // The request is sent only after the front has connected, as by a caller on a busy machine.
+        let mut caller = TcpStream::connect(ports[0].address()).await.unwrap();
+        let (mut accepted, _) = member.accept().await.unwrap();
+        caller.write_all(NAMED).await.unwrap();
+        read(&mut accepted, NAMED.len()).await.unwrap();
+        assert_eq!(links.obstructions(), 0);
     }
 
     #[test]
