@@ -74,7 +74,7 @@ impl Member {
                 settings.front.insert(Port::reserve()?),
                 &settings.peer,
             )?;
-            testkit::Member::found([&mut settings]);
+            testkit::Member::form_cluster([&mut settings]);
         }
         Ok(Member { settings, process: None, added: None, http: None, links })
     }
@@ -162,7 +162,7 @@ impl Server {
         for _ in 0..program.members {
             server.members.push(server.next_member()?);
         }
-        testkit::Member::found(server.members.iter_mut().map(|member| &mut member.settings));
+        testkit::Member::form_cluster(server.members.iter_mut().map(|member| &mut member.settings));
         server.start_again(First::Read)?;
         Ok(server)
     }
@@ -295,9 +295,9 @@ impl Server {
         learner.identify(id);
         self.members.push(learner);
         let founders =
-            format!("{},{}", self.members[last - 1].settings.founders, self.members[last].settings.founders);
+            format!("{},{}", self.members[last - 1].settings.initial_cluster, self.members[last].settings.initial_cluster);
         let learner = &mut self.members[last];
-        (learner.added, learner.settings.state, learner.settings.founders) = (Some(id), "existing", founders);
+        (learner.added, learner.settings.state, learner.settings.initial_cluster) = (Some(id), "existing", founders);
         self.spawn(last)?;
         Ok(self.address(last))
     }

@@ -15,7 +15,7 @@ use tests::support::count;
 use crate::channel;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_stream_keeps_many_leases_alive_and_answers_in_order() -> Result<()> {
+async fn one_stream_keeps_many_leases_alive_and_responds_in_order() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &["--unsafe-no-fsync"])?;
     let mut client = LeaseClient::new(channel(&server).await?);

@@ -60,7 +60,7 @@ async fn transactions() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_from_the_past_and_on() -> Result<()> {
+async fn watches_deliver_past_and_future_events() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
     let mut client = server.client().await?;

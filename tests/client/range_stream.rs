@@ -30,7 +30,7 @@ async fn joined(client: &mut KvClient<Channel>, request: RangeRequest) -> Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn chunks_join_to_the_answer_of_range_under_concurrent_writes() -> Result<()> {
+async fn chunks_add_up_to_the_range_response_under_concurrent_writes() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--max-request-bytes", "100000"])?;
     let mut client = KvClient::new(channel(&server).await?);

@@ -234,7 +234,7 @@ async fn promote_at_follower(cluster: &Cluster, files: &Path) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn roots_certificate_does_what_its_token_does_for_every_method_at_every_member() -> Result<()> {
+async fn the_root_certificate_and_the_root_token_have_equal_permissions() -> Result<()> {
     let (files, pool) = (tempfile::tempdir()?, DescriptorPool::decode(api::DESCRIPTORS)?);
     let cluster = secured(files.path(), System::Cairn).await?;
     let token = enable(cluster.endpoint(0)).await?.remove(0);

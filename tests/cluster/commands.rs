@@ -232,7 +232,7 @@ async fn a_command_uses_the_named_member_that_has_its_rpc() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_time_during_an_outage_excludes_no_earlier_write() -> Result<()> {
+async fn a_timestamp_during_an_outage_includes_all_earlier_writes() -> Result<()> {
     let now = || std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
     let pass = async |seconds: u64| {
         let until = now() + seconds;
@@ -294,7 +294,7 @@ async fn a_tunnel_that_leads_elsewhere_after_a_reconnect_is_refused() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_names_authors_from_all_members_and_old_answers_fail() -> Result<()> {
+async fn the_log_names_authors_from_all_members_and_stale_responses_fail() -> Result<()> {
     let mut cluster = Cluster::start(Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) }).await?;
     let leader = cluster.leader().await?;
     let (asked, frozen) = (cluster.others(leader)[0], cluster.others(leader)[1]);
@@ -364,7 +364,7 @@ async fn the_log_names_authors_from_all_members_and_old_answers_fail() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_say_what_they_understood_and_fit_a_terminal() -> Result<()> {
+async fn commands_print_how_they_parsed_arguments_and_fit_a_terminal() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
     let at = format!("--endpoints {}", server.endpoint());
@@ -534,7 +534,7 @@ async fn status_shows_all_members_through_one_whose_peers_advertise_another_clus
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_answers_of_a_member_that_may_be_corrupt_are_not_current() -> Result<()> {
+async fn responses_of_a_possibly_corrupt_member_do_not_count_as_current() -> Result<()> {
     let mut cluster = Cluster::start(Plan { systems: vec![System::Cairn; 2], ..Plan::of(0) }).await?;
     cluster.leader().await?;
     let client = &mut cluster.client(&[0]).await?;
@@ -572,7 +572,7 @@ async fn the_answers_of_a_member_that_may_be_corrupt_are_not_current() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_command_goes_on_in_another_history_with_the_same_id() -> Result<()> {
+async fn commands_stop_at_another_history_with_the_same_cluster_id() -> Result<()> {
     let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
     let meant = Server::start(directories[0].path(), &[])?;
     let twin = twin_of(&meant, directories[1].path())?;

@@ -208,7 +208,7 @@ async fn etcdctls_check_of_performance_passes() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
-async fn a_list_that_meets_damage_after_it_has_begun_names_the_file() -> Result<()> {
+async fn a_list_that_hits_corruption_midway_names_the_file() -> Result<()> {
     use std::os::unix::fs::FileExt as _;
     let plan = Plan { systems: vec![tests::System::Cairn], ..Plan::of(0) };
     let mut cluster = Cluster::start(plan.flags(&["--compression=none", "--scrub-interval=0"])).await?;

@@ -105,7 +105,7 @@ async fn a_stopping_leader_transfers_its_leadership() -> Result<()> {
 /// If they waited for the timeout of requests instead, those at the new follower would get `request timed out` without a
 /// reason.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_on_their_way_to_a_dead_leader_are_told_once_there_is_another() -> Result<()> {
+async fn writes_forwarded_to_a_dead_leader_fail_once_another_is_elected() -> Result<()> {
     const WRITES: usize = 20;
     let mut cluster = Cluster::start(Plan::of(3)).await?;
     let leader = cluster.leader().await?;

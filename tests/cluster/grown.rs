@@ -70,7 +70,7 @@ async fn write(cluster: &Cluster, at: usize) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
-async fn a_first_learner_that_etcd_refuses_is_a_member_nowhere() -> Result<()> {
+async fn a_first_learner_that_etcd_refuses_is_in_no_member_list() -> Result<()> {
     let mut cluster = start(plan(&[System::LaterEtcd; 3]).flags(&["--max-learners=0"])).await?;
     cluster.make_leader(2).await?;
     switch(&mut cluster, 0).await?;

@@ -77,7 +77,7 @@ async fn write_values(cluster: &Cluster, bytes: usize) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_panic_in_each_optional_duty_is_reported_and_ends_only_that_duty() -> Result<()> {
+async fn a_panic_in_an_optional_controller_stops_only_that_controller() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let (mut plan, failpoint) = (everything(directory.path()), directory.path().join("failpoint"));
     fs::write(&failpoint, "")?;

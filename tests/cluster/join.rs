@@ -140,7 +140,7 @@ async fn log_in(server: &Server) -> Result<Client> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_users_log_in_a_machine_needs_the_word_of_root() -> Result<()> {
+async fn joining_with_authentication_enabled_needs_approval_by_root() -> Result<()> {
     let directory = TempDir::new()?;
     let ports = [Port::reserve()?, Port::reserve()?, Port::reserve()?];
     let join = ports[..2].iter().map(Port::url).collect::<Vec<String>>().join(",");
@@ -171,7 +171,7 @@ async fn where_users_log_in_a_machine_needs_the_word_of_root() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn machines_with_the_secret_join_and_others_are_told_that_they_lack_it() -> Result<()> {
+async fn joining_needs_the_secret_and_the_refusal_says_so() -> Result<()> {
     const OURS: &str = "the-secret-of-our-members";
     let directory = TempDir::new()?;
     let ports = [Port::reserve()?, Port::reserve()?, Port::reserve()?];
@@ -257,7 +257,7 @@ async fn machines_with_join_form_a_cluster_that_replaces_lost_members() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn machines_that_all_lost_their_disks_go_on_from_a_backup_restored_on_one() -> Result<()> {
+async fn machines_without_disks_recover_from_a_backup_restored_on_one() -> Result<()> {
     let directory = TempDir::new()?;
     let path = directory.path();
     let ports = [Port::reserve()?, Port::reserve()?, Port::reserve()?];
@@ -344,7 +344,7 @@ pub(crate) async fn restore_on(directory: &Path, names: &[&str]) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_on_every_machine_gives_one_cluster_or_a_refusal_with_the_way_to_one() -> Result<()> {
+async fn restoring_every_machine_gives_one_cluster_or_a_refusal_with_advice() -> Result<()> {
     let directory = TempDir::new()?;
     let (path, ports) = (directory.path(), [Port::reserve()?, Port::reserve()?, Port::reserve()?]);
     let join = ports.iter().map(Port::url).collect::<Vec<String>>().join(",");
@@ -429,7 +429,7 @@ async fn the_name_of_a_running_member_is_refused() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_machines_that_have_run_alone_the_one_with_data_grows() -> Result<()> {
+async fn among_formerly_standalone_machines_the_one_with_data_forms_the_cluster() -> Result<()> {
     let directory = TempDir::new()?;
     let (path, ports) = (directory.path(), [Port::reserve()?, Port::reserve()?]);
     let join = ports.iter().map(Port::url).collect::<Vec<String>>().join(",");

@@ -402,7 +402,7 @@ fn an_export_over_a_slow_link_survives_large_values_after_small_ones() -> Result
 }
 
 #[tokio::test]
-async fn an_import_calls_no_key_unchanged_whose_lease_differs_from_what_was_asked_for() -> Result<()> {
+async fn an_import_counts_a_key_with_another_lease_as_changed() -> Result<()> {
     let desk = Desk::new(&[])?;
     let client = &mut desk.server.client().await?;
     let lease = client.lease_grant(600, None).await?.id();
@@ -428,7 +428,7 @@ async fn an_import_calls_no_key_unchanged_whose_lease_differs_from_what_was_aske
 }
 
 #[tokio::test]
-async fn an_import_makes_no_key_permanent_unasked() -> Result<()> {
+async fn an_import_drops_leases_only_on_request() -> Result<()> {
     let desk = Desk::new(&[])?;
     let client = &mut desk.server.client().await?;
     let lease = client.lease_grant(600, None).await?.id();
@@ -514,7 +514,7 @@ async fn import_separates_a_new_prefix_from_the_names_below_the_old_one() -> Res
 }
 
 #[tokio::test]
-async fn import_and_undo_succeed_only_if_nothing_that_was_asked_for_is_left_unwritten() -> Result<()> {
+async fn import_and_undo_fail_if_a_requested_key_stays_unwritten() -> Result<()> {
     let desk = Desk::new(&[])?;
     let client = &mut desk.server.client().await?;
     let lease = client.lease_grant(3600, None).await?.id();
@@ -559,7 +559,7 @@ async fn an_incomplete_file_is_imported_only_on_request() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_import_asks_and_keeps_what_was_written_during_the_question() -> Result<()> {
+async fn an_import_keeps_writes_made_during_its_confirmation_prompt() -> Result<()> {
     let desk = Desk::new(&[])?;
     let client = &mut desk.server.client().await?;
     desk.file(&["/a", "/b"], "file")?;

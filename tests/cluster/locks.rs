@@ -155,7 +155,7 @@ async fn check_mutual_exclusion(client: &mut Client) -> Result<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_passes_on_after_its_lease_when_the_holders_member_is_killed() -> Result<()> {
+async fn a_lock_is_released_by_lease_expiry_after_its_member_is_killed() -> Result<()> {
     pass_on_a_lock(false).await
 }
 
@@ -333,7 +333,7 @@ async fn leads(observers: &mut [mpsc::UnboundedReceiver<String>], value: &str) -
 /// A session holds a lock and an office. It asks for them again while there is no quorum, and gives that up. Another session
 /// does so too: its keys must not stay, though it cannot take them back at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_given_up_without_a_quorum_changes_nothing() -> Result<()> {
+async fn requests_abandoned_without_a_quorum_change_nothing() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3)).await?;
     let leader = cluster.leader().await?;
     let others = cluster.others(leader);
@@ -444,7 +444,7 @@ async fn the_lock_command_stops_its_job_when_the_lock_is_lost() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_job_can_clean_up_and_other_processes_go_on() -> Result<()> {
+async fn a_stopped_job_can_clean_up_and_other_processes_continue() -> Result<()> {
     let cluster = Cluster::start(Plan::of(1)).await?;
     let (cairn, endpoints) = (tests::binary().display(), format!("--endpoints {}", cluster.endpoint(0)));
     let job = format!(

@@ -214,7 +214,7 @@ pub(crate) fn metric(cluster: &Cluster, index: usize, name: &str) -> Result<usiz
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_missed_much_is_sent_a_snapshot() -> Result<()> {
+async fn a_member_far_behind_receives_a_snapshot() -> Result<()> {
     let more = count("CAIRN_TEST_MISSED_ENTRIES", 0);
     let mut cluster = Cluster::start(keep_few_entries(Plan::of(3).small_segments())).await?;
     let (leader, term) = cluster.leader_and_term_of(&[0, 1, 2]).await?;

@@ -236,7 +236,7 @@ async fn leadership_is_moved_to_the_given_member() -> Result<()> {
 
 /// A member without a leader ends streams that require one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_leader_only_streams_that_require_one_end() -> Result<()> {
+async fn losing_the_leader_closes_only_streams_that_require_a_leader() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3).quick_elections()).await?;
     let alone = cluster.leader().await?;
     let endpoint = cluster.endpoint(alone);
@@ -302,7 +302,7 @@ async fn without_a_leader_only_streams_that_require_one_end() -> Result<()> {
 
 /// A learner answers serializable reads and its status, and refuses everything else.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_refuses_what_only_voters_answer() -> Result<()> {
+async fn a_learner_refuses_requests_that_only_voters_serve() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(1)).await?;
     let mut voter = cluster.client(&[0]).await?;
     voter.put("k", "1", None).await?;
@@ -348,7 +348,7 @@ async fn a_learner_refuses_what_only_voters_answer() -> Result<()> {
 
 /// The HTTP paths that members of etcd call at each other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn peer_paths_are_answered_over_http() -> Result<()> {
+async fn peer_paths_are_served_over_http() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3)).await?;
     let leader = cluster.leader().await?;
     let follower = cluster.others(leader)[0];

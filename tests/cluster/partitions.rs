@@ -155,7 +155,7 @@ async fn a_leader_that_receives_nothing_is_replaced() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_reaches_nobody_is_replaced() -> Result<()> {
+async fn a_leader_that_reaches_no_member_is_replaced() -> Result<()> {
     cut_one_direction(true).await
 }
 

@@ -121,7 +121,7 @@ async fn a_lost_quorum_returns_with_a_member_or_without_the_lost_machines() -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_removal_of_a_member_with_other_data_ends_the_alarm() -> Result<()> {
+async fn removing_a_diverged_member_clears_the_alarm() -> Result<()> {
     let mut cluster = crate::repair::with_other_data_at_2().await?;
     refuses_writes(&cluster, 0, "corrupt").await?;
     let problem = raised(&cluster, 0, Kind::DataDiffers, "Member m2 has different data").await?;
@@ -172,7 +172,7 @@ async fn restored(url: &str, plan: Plan) -> Result<Cluster> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restored_alarm_corrupt_ends_by_the_command_that_is_named() -> Result<()> {
+async fn the_printed_command_clears_a_restored_corrupt_alarm() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let url = format!("file://{}", folder.path().display());
     let mut old = Cluster::start(Plan::of(1).flags(&["--backup-url", &url])).await?;

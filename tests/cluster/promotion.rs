@@ -167,7 +167,7 @@ async fn a_planned_promotion_loses_nothing_and_old_members_become_replicas() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replicas_follow_and_join_their_promoted_sibling_without_a_snapshot() -> Result<()> {
+async fn replicas_follow_and_join_a_promoted_replica_without_a_snapshot() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
     let (standby, sibling) = (cluster.add_replica(&[0]).await?, cluster.add_replica(&[0]).await?);
     cluster.client(&[sibling]).await?.put("key", "1", None).await?;
@@ -219,7 +219,7 @@ async fn an_old_member_accepts_no_connections_until_it_reaches_its_successor() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damage_to_the_notes_of_a_standby_is_reported() -> Result<()> {
+async fn corrupt_state_files_of_a_standby_are_reported() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
     let standby = cluster.add_replica(&[0]).await?;
     cluster.kill(0)?;
@@ -329,7 +329,7 @@ async fn a_fence_holds_across_restarts_and_stops_expiry_until_it_is_reverted() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_replicas_and_a_copy_that_are_promoted_at_once_one_leads_with_all_writes() -> Result<()> {
+async fn concurrent_promotions_leave_one_leader_with_all_writes() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
     let (one, other) = (cluster.add_replica(&[0]).await?, cluster.add_replica(&[0]).await?);
     cluster.terminate(one).await?;
@@ -374,7 +374,7 @@ async fn only_writer(cluster: &Cluster, first: usize) -> Result<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_source_and_the_sibling_of_a_promoted_replica_refuse_a_second_promotion() -> Result<()> {
+async fn the_source_and_other_replicas_refuse_a_second_promotion() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
     let upper = cluster.add_replica(&[0]).await?;
     let (lower, sibling) = (cluster.add_replica(&[upper]).await?, cluster.add_replica(&[upper]).await?);
@@ -400,7 +400,7 @@ async fn until_it_knows(cluster: &Cluster, at: usize, other: usize) -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_the_siblings_of_a_lost_cluster_only_one_is_promoted() -> Result<()> {
+async fn only_one_replica_of_a_lost_cluster_is_promoted() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(2)).await?;
     let (running, down) = (cluster.add_replica(&[0]).await?, cluster.add_replica(&[0]).await?);
     let standby = cluster.add_replica(&[1]).await?;
@@ -573,7 +573,7 @@ async fn no_fence_is_raised_while_a_member_might_not_honour_it() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn backups_continue_in_a_new_timeline_that_has_no_rival() -> Result<()> {
+async fn backups_continue_in_a_new_timeline_without_a_competing_one() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let url = format!("file://{}", folder.path().display());
     let mut cluster =

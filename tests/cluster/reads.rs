@@ -108,7 +108,7 @@ async fn reads_never_go_back_under_short_pauses_of_the_leader() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_is_cut_off_answers_serializable_reads_only() -> Result<()> {
+async fn a_partitioned_member_serves_only_serializable_reads() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3).links()).await?;
     let leader = cluster.leader().await?;
     let alone = cluster.others(leader)[0];
@@ -171,7 +171,7 @@ impl AtRevision {
 
 /// Over slow links, a follower acknowledges a write before the leader, the other follower and a replica have applied it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_acknowledged_revision_is_no_future_one_at_any_member_or_replica() -> Result<()> {
+async fn no_member_or_replica_rejects_an_acknowledged_revision_as_future() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(3).links()).await?;
     let leader = cluster.leader().await?;
     let [writer, other] = cluster.others(leader)[..] else { anyhow::bail!("two others") };
@@ -210,7 +210,7 @@ async fn without_a_quorum_only_a_revision_ahead_of_the_member_fails() -> Result<
 
 /// A read that waited for a round would outlast the test, since the election timeout is 50 seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_at_a_revision_that_the_member_has_needs_no_round() -> Result<()> {
+async fn a_read_at_an_applied_revision_needs_no_round_trip() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3).flags(&["--election-timeout=50000"])).await?;
     let put = cluster.client(&[0]).await?.put("k", "v", None).await?;
     let revision = put.header().context("a header")?.revision();
@@ -234,7 +234,7 @@ enum By {
 /// All calls whose answers tell something about the cluster, at a member that is cut off and knows an old state. The table in
 /// the crate `grpc` says the same.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_these_calls_are_answered_without_asking_the_leader() -> Result<()> {
+async fn only_the_listed_rpcs_are_served_without_the_leader() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3).links()).await?;
     let leader = cluster.leader().await?;
     let alone = cluster.others(leader)[0];

@@ -75,7 +75,7 @@ async fn follows(replica: &Server, member: &Server, key: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_region_gives_way_and_gets_its_voters_back_after_a_move() -> Result<()> {
+async fn a_lost_region_fails_over_and_regains_its_voters_after_a_move() -> Result<()> {
     let (regions, [a, b, standby]) = Regions::new().await?;
     drop((a, b));
     promote(&standby, &["--failover"])?;

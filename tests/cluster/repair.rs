@@ -127,7 +127,7 @@ async fn repaired(cluster: &Cluster, index: usize) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_with_a_damaged_log_comes_back_without_it_once_a_day() -> Result<()> {
+async fn a_corrupt_wal_is_repaired_at_most_once_a_day() -> Result<()> {
     for seed in 1..=3 {
         let mut rng = Rng(seed);
         let mut cluster = cluster(3).await?;
@@ -167,7 +167,7 @@ fn places(path: &Path, text: &[u8]) -> Result<Vec<u64>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_whose_store_has_a_damaged_row_comes_back_without_it() -> Result<()> {
+async fn a_member_with_a_corrupt_database_row_is_repaired() -> Result<()> {
     const VALUE: &str = "a value that stands nowhere else, and is turned over on one disk";
     let mut cluster = cluster(3).await?;
     write(&cluster).await?;
@@ -246,7 +246,7 @@ pub(crate) async fn with_other_data_at_2() -> Result<Cluster> {
 
 /// Without the flag, the leader can only stop all writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_with_other_data_comes_back_and_the_alarm_for_it_is_lifted() -> Result<()> {
+async fn a_diverged_member_is_repaired_and_its_alarm_is_cleared() -> Result<()> {
     let mut cluster = with_other_data_at_2().await?;
     let mut client = cluster.client(&[0, 1]).await?;
     wait_for_problem(&cluster.endpoint(0), "DataDiffers", true).await?;
@@ -285,7 +285,7 @@ async fn a_member_with_other_data_comes_back_and_the_alarm_for_it_is_lifted() ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_leader_with_its_log_elsewhere_comes_back_where_users_log_in() -> Result<()> {
+async fn a_corrupt_leader_with_separate_wal_is_repaired_under_authentication() -> Result<()> {
     let elsewhere = TempDir::new()?;
     let secret = elsewhere.path().join("secret");
     fs::write(&secret, "known-to-all-members-of-this-cluster")?;
@@ -324,7 +324,7 @@ async fn a_damaged_leader_with_its_log_elsewhere_comes_back_where_users_log_in()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_of_five_members_that_are_damaged_at_once_come_back_one_after_the_other() -> Result<()> {
+async fn two_corrupt_members_of_five_are_repaired_one_at_a_time() -> Result<()> {
     let mut cluster = cluster(5).await?;
     let load = Load::start(&cluster, &[0, 1, 2]);
     load.progress(WRITES).await?;
@@ -359,7 +359,7 @@ async fn one_of_two_members_does_not_repair_itself() -> Result<()> {
 
 /// They may be what a quorum needs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damaged_data_keep_their_place_until_the_others_are_a_quorum() -> Result<()> {
+async fn a_repair_waits_until_the_other_members_form_a_quorum() -> Result<()> {
     let mut cluster = cluster(3).await?;
     write(&cluster).await?;
     let data = cluster.data_directory(2).to_owned();
@@ -438,7 +438,7 @@ impl Drop for Process {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_copy_does_not_replace_the_original_while_that_is_down() -> Result<()> {
+async fn a_corrupt_clone_does_not_replace_its_stopped_original() -> Result<()> {
     let mut cluster = cluster(3).await?;
     write(&cluster).await?;
     cluster.kill(2)?;
@@ -461,7 +461,7 @@ async fn a_damaged_copy_does_not_replace_the_original_while_that_is_down() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_damaged_members_of_three_serve_on_and_raise_the_alarm() -> Result<()> {
+async fn two_corrupt_members_of_three_keep_serving_and_raise_the_alarm() -> Result<()> {
     let mut cluster = cluster(3).await?;
     write(&cluster).await?;
     for index in cluster.indexes() {
@@ -514,7 +514,7 @@ async fn force_new_cluster_cancels_a_repair_that_waits() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_repairs_itself_once_it_has_the_secret_that_it_asks_for_also_from_a_pipe() -> Result<()> {
+async fn a_repair_proceeds_once_the_secret_is_given_even_by_pipe() -> Result<()> {
     let mut cluster = cluster(3).await?;
     write(&cluster).await?;
     let mut client = cluster.client(&[0]).await?;

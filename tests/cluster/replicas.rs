@@ -356,7 +356,7 @@ async fn directories_of_5b93d97e_open_also_in_the_middle_of_a_handover() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_incarnation_another_history_and_a_circle_are_refused() -> Result<()> {
+async fn another_incarnation_another_history_and_a_source_cycle_are_refused() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1).flags(&["--replica-max-lag=1s"])).await?;
     let replica = cluster.add_replica(&[0]).await?;
     let (data, image) = (cluster.data_directory(0).to_owned(), cluster.directory().join("image"));

@@ -33,7 +33,7 @@ fn newest(url: &str) -> Result<i64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_deleted_comes_back_although_the_leader_died_meanwhile() -> Result<()> {
+async fn deleted_keys_are_restored_although_the_leader_died_meanwhile() -> Result<()> {
     let store = tempfile::tempdir()?;
     let url = format!("file://{}/backups", store.path().display());
     let plan = Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) };

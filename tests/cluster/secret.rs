@@ -45,7 +45,7 @@ async fn until_closed(cluster: &Cluster, times: usize) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_secret_is_introduced_changed_and_taken_away_while_clients_are_served() -> Result<()> {
+async fn a_secret_is_added_rotated_and_removed_without_downtime() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3)).await?;
     let file = cluster.directory().join("secret");
     cluster.flags_mut().push(format!("--cluster-secret-file={}", file.display()));

@@ -64,7 +64,7 @@ async fn members_of_etcd_that_differ_stop_a_migration_before_it_starts() -> Resu
 /// etcd before 3.5.8 grants a permission for no keys, which Cairn refuses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
-async fn a_difference_stops_a_migration_but_not_the_way_back() -> Result<()> {
+async fn divergence_stops_a_migration_but_not_a_rollback() -> Result<()> {
     let mut cluster = start(plan(&[Etcd; 3])).await?;
     let endpoints = cluster.endpoints(&[0, 1, 2]);
     let leader = cluster.leader().await?;
@@ -125,7 +125,7 @@ async fn a_refused_learner_stays_out_after_a_crash_when_no_etcd_is_left() -> Res
 
 /// Applying the second learner would wait for the response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_that_has_never_started_is_not_asked_about_the_next_one() -> Result<()> {
+async fn an_unstarted_learner_is_not_queried_about_the_next_learner() -> Result<()> {
     let flags = ["--max-learners=2", "--strict-reconfig-check=false"];
     let mut cluster = start(plan(&[Cairn]).flags(&flags)).await?;
     let silent = TcpListener::bind("127.0.0.1:0")?;

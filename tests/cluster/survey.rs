@@ -150,7 +150,7 @@ async fn differing_secrets_are_named_until_they_agree() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_process_says_why_it_waits_and_keeps_its_early_clients() -> Result<()> {
+async fn a_waiting_process_reports_why_and_keeps_its_early_clients() -> Result<()> {
     let directory = tempfile::tempdir()?;
     certificates(directory.path());
     let plan = plan(System::Cairn, 1).security(directory.path().to_owned());
@@ -182,7 +182,7 @@ async fn a_process_says_why_it_waits_and_keeps_its_early_clients() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn twins_without_any_write_are_two_clusters() -> Result<()> {
+async fn identically_configured_clusters_without_writes_are_told_apart() -> Result<()> {
     let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
     let one = Server::start(directories[0].path(), &[])?;
     let twin = twin_of(&one, directories[1].path())?;
@@ -194,7 +194,7 @@ async fn twins_without_any_write_are_two_clusters() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
-async fn twins_of_etcd_are_two_clusters() -> Result<()> {
+async fn identically_configured_etcd_clusters_are_told_apart() -> Result<()> {
     let mut one = Cluster::prepare(plan(System::Etcd, 1))?;
     let mut twin = Cluster::prepare(plan(System::Etcd, 1))?;
     let flags = [

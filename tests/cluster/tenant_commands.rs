@@ -227,7 +227,7 @@ async fn another_set_after_an_interrupted_move_leaves_the_user_one_prefix() -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stored_overlap_is_kept_and_status_names_the_way_out() -> Result<()> {
+async fn a_stored_overlap_is_kept_and_status_names_the_remedy() -> Result<()> {
     let mut cluster = Cluster::start(Plan { systems: vec![System::Cairn], ..Plan::of(0) }).await?;
     let cairn = at(cluster.endpoint(0));
     for line in ["cp1 --prefix /cp1 --quota 1MiB", "cp1 --user cp1", "cp10 --prefix /xp10 --quota 1MiB"] {
@@ -460,7 +460,7 @@ async fn one_command_brings_back_a_namespace_that_was_deleted_several_compaction
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn undo_names_the_tenant_whose_quota_is_in_the_way() -> Result<()> {
+async fn undo_names_the_tenant_whose_quota_blocks_it() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
     let (cairn, client) = (at(server.endpoint()), &mut server.client().await?);

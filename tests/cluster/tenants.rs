@@ -622,7 +622,7 @@ async fn switched_off() -> Result<Cluster> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn history_is_removed_once_no_member_asks_for_it() -> Result<()> {
+async fn kept_history_is_removed_once_no_member_requests_it() -> Result<()> {
     let cluster = switched_off().await?;
     cluster.client(&[0]).await?.compact(6, None).await?;
     assert_eq!(overview(&cluster, 0).await?.compact_revision, 6);

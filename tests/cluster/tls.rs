@@ -141,7 +141,7 @@ async fn members_with_generated_certificates_connect() -> Result<()> {
 
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn members_with_certificates_of_one_authority_connect() -> Result<()> {
+async fn members_with_certificates_of_one_ca_connect() -> Result<()> {
     run_with_certificates(&[Cairn; 3]).await
 }
 

@@ -88,7 +88,7 @@ async fn members_that_run_etcd_are_checked_too() -> Result<()> {
 /// Without any key, etcd's hash includes the rows that a compaction has yet to delete.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
-async fn a_slow_compaction_of_an_empty_store_is_no_difference() -> Result<()> {
+async fn a_slow_compaction_of_an_empty_store_is_not_divergence() -> Result<()> {
     let mut cluster = Cluster::start(Plan { systems: vec![System::LaterEtcd; 3], ..Plan::of(0) }).await?;
     // This member deletes one row, and then pauses for longer than the test lasts.
     cluster.terminate(2).await?;

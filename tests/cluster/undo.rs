@@ -40,7 +40,7 @@ async fn shop(client: &mut Client, revision: i64) -> Result<BTreeMap<Vec<u8>, (V
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_prefix_is_put_back_and_later_writes_stay() -> Result<()> {
+async fn undo_restores_a_prefix_and_keeps_later_writes() -> Result<()> {
     let cluster = Cluster::start(Plan { systems: vec![System::Cairn], ..Plan::of(0) }).await?;
     let client = &mut cluster.client(&[0]).await?;
     let (lives, ends) =
@@ -248,7 +248,7 @@ async fn a_key_that_is_created_and_deleted_while_an_undo_writes_stays_deleted() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whatever_was_accepted_as_a_put_can_be_put_back() -> Result<()> {
+async fn undo_can_restore_any_accepted_put() -> Result<()> {
     const LIMIT: usize = 10_000;
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[&format!("--max-request-bytes={LIMIT}")])?;
@@ -269,7 +269,7 @@ async fn whatever_was_accepted_as_a_put_can_be_put_back() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_undo_asks_can_be_interrupted_and_resumed_and_is_undone_itself() -> Result<()> {
+async fn an_undo_prompts_resumes_after_interruption_and_can_be_undone() -> Result<()> {
     const KEYS: i64 = 2_000;
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
@@ -412,7 +412,7 @@ async fn a_compacted_prefix_comes_back_from_a_backup() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn times_are_known_after_a_crash_and_a_silent_member_is_a_line() -> Result<()> {
+async fn timestamps_survive_a_crash_and_an_unresponsive_member_is_listed() -> Result<()> {
     let mut cluster = Cluster::start(Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) }).await?;
     let leader = cluster.leader().await?;
     let client = &mut cluster.client(&[leader]).await?;
@@ -529,7 +529,7 @@ async fn undoing_an_undo_keeps_what_other_clients_wrote_before_and_meanwhile() -
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_undo_survives_a_restart_at_its_question_and_names_what_it_skips() -> Result<()> {
+async fn an_undo_survives_a_restart_at_its_prompt_and_lists_skipped_keys() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
     let client = &mut server.client().await?;
@@ -784,7 +784,7 @@ async fn a_deleted_owner_is_refused_and_misspelled_names_get_a_warning() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_namespace_comes_back_from_a_backup_of_any_moment_of_its_deletion() -> Result<()> {
+async fn a_namespace_is_restored_from_any_backup_during_its_deletion() -> Result<()> {
     const NAMESPACE: &str = "/registry/namespaces/shop";
     const SECRET: &str = "/registry/secrets/shop/db";
     let (directory, backups) = (tempfile::tempdir()?, tempfile::tempdir()?);
@@ -815,7 +815,7 @@ async fn a_namespace_comes_back_from_a_backup_of_any_moment_of_its_deletion() ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_whose_lease_ends_during_the_question_becomes_permanent_only_on_request() -> Result<()> {
+async fn a_lease_that_expires_during_the_prompt_is_dropped_only_on_request() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
     let client = &mut server.client().await?;

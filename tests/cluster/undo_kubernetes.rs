@@ -182,7 +182,7 @@ async fn an_encrypted_update_in_an_active_namespace_is_kept_and_listed() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_undo_of_a_deletion_under_way_keeps_later_writes_once_that_deletion_is_over() -> Result<()> {
+async fn undoing_an_ongoing_deletion_keeps_later_writes_after_it_completes() -> Result<()> {
     let mut plane = Plane::start(&[]).await?;
     for (root, encryption_key) in [("/plain/", ""), ("/encrypted/", "key1")] {
         plane.enter(root, encryption_key).await?;

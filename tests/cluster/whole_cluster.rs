@@ -131,7 +131,7 @@ async fn members_and_replicas_name_each_others_authors_and_lock_holders() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_is_filtered_by_a_user_who_wrote_through_a_replica_that_members_cannot_ask() -> Result<()> {
+async fn the_log_filters_by_a_user_behind_an_unreachable_replica() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let url = format!("--backup-url=file://{}", folder.path().display());
     let mut cluster = Cluster::start_with_secret(plan(2).flags(&["--bcrypt-cost=4", &url])).await?;

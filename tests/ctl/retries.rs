@@ -8,7 +8,7 @@ use tonic::Status;
 
 #[test]
 #[ignore = "needs etcd"]
-fn a_write_that_a_change_of_roles_has_overtaken_is_repeated_unless_its_token_is_fixed() -> Result<()> {
+fn a_write_is_retried_after_a_role_change_unless_its_token_is_fixed() -> Result<()> {
     static CALLS: AtomicUsize = AtomicUsize::new(0);
     async fn refuse<B>(_: http::Request<B>) -> Result<http::Response<tonic::body::Body>> {
         let status = match CALLS.fetch_add(1, Ordering::Relaxed) {

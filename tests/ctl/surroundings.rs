@@ -52,7 +52,7 @@ fn a_member_that_is_gone_can_be_removed_again() -> Result<()> {
 
 /// A script passes that for an unset variable. A member that has never started has an empty name.
 #[test]
-fn an_empty_word_names_no_member() -> Result<()> {
+fn an_empty_argument_matches_no_member() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
     succeeds(&server.endpoint(), "member add new --learner --peer-urls=http://127.0.0.1:1")?;
@@ -82,7 +82,7 @@ fn endpoints_may_have_quotes_and_users() -> Result<()> {
 }
 
 #[test]
-fn a_reader_that_goes_away_ends_the_command_in_silence() -> Result<()> {
+fn a_closed_pipe_makes_the_command_exit_silently() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
     // More than a pipe holds.
@@ -134,7 +134,7 @@ fn a_port_that_speaks_tls_is_named_once() -> Result<()> {
 
 /// As by Go's programs, whose folders and variables these are.
 #[test]
-fn authorities_in_a_folder_are_trusted() -> Result<()> {
+fn cas_in_a_directory_are_trusted() -> Result<()> {
     let (directory, folder, empty) = (tempfile::tempdir()?, tempfile::tempdir()?, tempfile::tempdir()?);
     let authority = Authority::new("x");
     let (_server, url) = secure(directory.path(), &authority)?;
@@ -153,7 +153,7 @@ fn authorities_in_a_folder_are_trusted() -> Result<()> {
 
 /// The key may be there although its creation had no answer, and would keep the lock from everybody else.
 #[test]
-fn a_lock_that_cannot_be_asked_for_leaves_no_lease() -> Result<()> {
+fn a_failed_lock_request_leaves_no_lease() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &["--max-request-bytes=1000"])?;
     for line in [format!("lock {}", "x".repeat(2_000)), format!("elect {} me", "x".repeat(2_000))] {

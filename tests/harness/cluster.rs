@@ -130,7 +130,7 @@ impl Cluster {
         for system in plan.systems {
             cluster.new_member(system, "new")?;
         }
-        testkit::Member::found(cluster.members.iter_mut().map(|member| &mut member.settings));
+        testkit::Member::form_cluster(cluster.members.iter_mut().map(|member| &mut member.settings));
         Ok(cluster)
     }
 
@@ -142,7 +142,7 @@ impl Cluster {
             secure: self.security.is_some().then(Port::reserve).transpose()?,
             front: self.links.is_some().then(Port::reserve).transpose()?,
             peer_tls: self.security.is_some(),
-            founders: String::new(),
+            initial_cluster: String::new(),
             state,
             log: Some(directory.with_extension("log")),
             ..testkit::Member::new(&name, &directory)?

@@ -240,7 +240,7 @@ impl Stopped {
         let names = (0..size).map(|number| format!("m{number}"));
         let mut members =
             names.map(|name| Member::new(&name, &directory.join(&name))).collect::<Result<Vec<_>>>()?;
-        Member::found(&mut members);
+        Member::form_cluster(&mut members);
         members.rotate_left(NEXT.fetch_add(1, Ordering::Relaxed) % size);
         Ok(Self::new(binary(), members, flags))
     }

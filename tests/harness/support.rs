@@ -167,7 +167,7 @@ pub fn with_each<Item: Send, T: Send>(
 }
 
 #[test]
-fn each_item_is_worked_on_once() {
+fn each_item_is_processed_once() {
     let mut squares = with_each((0..100).collect(), 3, |number| Ok(number * number)).unwrap_or_default();
     squares.sort_unstable();
     assert!(squares.into_iter().eq((0..100).map(|number| number * number)));

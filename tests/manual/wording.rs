@@ -161,7 +161,7 @@ fn no_command_for_the_machines_of_apply_relies_on_the_path_of_sudo() {
 }
 
 #[test]
-fn ids_checksums_and_numbers_are_no_commits() {
+fn ids_checksums_and_numbers_are_not_mistaken_for_commits() {
     let text = "5b93d97e (fbcf692) defaced --plan 3df57ba9 --cluster cdf818194e3a8c32 64000000 Ed25519";
     assert_eq!(commits(text), ["5b93d97e", "fbcf692"]);
 }

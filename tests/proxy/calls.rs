@@ -254,7 +254,7 @@ async fn a_proxy_waits_for_its_cluster() -> Result<()> {
 
 /// A proxy that waited for these calls would end them later, by closing their connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopping_proxy_ends_the_calls_that_never_end() -> Result<()> {
+async fn a_stopping_proxy_closes_long_lived_streams() -> Result<()> {
     let Proxied { server, proxy, directory: _directory } = Proxied::start(System::Cairn, &[], &[])?;
     let (mut direct, mut client) = (server.client().await?, proxy.client().await?);
     let first = direct.lease_grant(600, None).await?.id();

@@ -70,7 +70,7 @@ fn tls_versions_and_suites_follow_the_flags() -> Result<()> {
 }
 
 #[test]
-fn a_client_that_answers_no_ping_is_disconnected() -> Result<()> {
+fn a_client_that_ignores_pings_is_disconnected() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &["--unsafe-no-fsync"])?;
     let flags = ["--grpc-keepalive-interval=200ms", "--grpc-keepalive-timeout=200ms"];
@@ -87,7 +87,7 @@ fn a_client_that_answers_no_ping_is_disconnected() -> Result<()> {
 
 /// The member is paused, so its connections stay open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_answers_no_ping_is_replaced_by_another() -> Result<()> {
+async fn a_member_that_ignores_pings_is_replaced_by_another() -> Result<()> {
     let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
     let start = |at: usize| Server::start(directories[at].path(), &["--unsafe-no-fsync"]);
     let (hanging, fine) = (start(0)?, start(1)?);

@@ -156,7 +156,7 @@ async fn every_change_of_a_key_has_its_line() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn users_are_named_and_so_is_what_they_were_refused() -> Result<()> {
+async fn the_access_log_names_users_and_their_refused_requests() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let log = directory.path().join("access.log");
     let flag = format!("--access-log={}", log.display());
@@ -186,7 +186,7 @@ async fn users_are_named_and_so_is_what_they_were_refused() -> Result<()> {
 
 /// Every write to `/dev/full` fails as on a full disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_costs_lines_and_no_request() -> Result<()> {
+async fn a_full_disk_drops_log_lines_but_fails_no_request() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &["--access-log=/dev/full"])?;
     let mut client = server.client().await?;

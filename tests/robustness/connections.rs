@@ -226,7 +226,7 @@ async fn a_call_ends_at_its_deadline() -> Result<()> {
 
 /// Idle clients cannot use up the open files that log, store and peers need.
 #[tokio::test]
-async fn idle_clients_leave_open_files() -> Result<()> {
+async fn idle_clients_do_not_exhaust_file_descriptors() -> Result<()> {
     const FILES: usize = 400;
     let directory = tempfile::tempdir()?;
     // The server reads the limit at its start.

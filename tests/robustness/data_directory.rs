@@ -69,7 +69,7 @@ async fn puts_found(server: &Server) -> Result<i64> {
 }
 
 #[tokio::test]
-async fn a_directory_in_use_is_refused_and_its_member_goes_on() -> Result<()> {
+async fn a_directory_in_use_is_refused_and_its_member_keeps_running() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
     server.client().await?.put("k1", "v", None).await?;
@@ -82,7 +82,7 @@ async fn a_directory_in_use_is_refused_and_its_member_goes_on() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_file_is_not_a_directory() -> Result<()> {
+async fn a_file_is_refused_as_the_data_directory() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let file = directory.path().join("file");
     fs::write(&file, "somebody's file")?;

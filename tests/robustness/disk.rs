@@ -782,7 +782,7 @@ async fn a_defragmentation_is_refused_in_advance_only_if_its_live_data_cannot_fi
 /// The file is longer than the free space, but most of its pages are free.
 #[tokio::test]
 #[ignore = "needs etcd, root"]
-async fn a_takeover_needs_no_room_for_free_pages() -> Result<()> {
+async fn a_conversion_needs_no_room_for_free_pages() -> Result<()> {
     let disk = Disk::small(250 << 10)?;
     let etcd = Server::start_etcd(&disk.path().join("data"), &[])?;
     etcd.client().await?.put("k0000", vec![b'v'; 100], None).await?;

@@ -180,7 +180,7 @@ async fn long_responses_that_are_not_read_wait_within_the_budget() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_does_not_read_loses_its_call_to_one_that_waits() -> Result<()> {
+async fn a_stalled_call_is_canceled_in_favor_of_a_waiting_call() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = with_pods(start_short(directory.path()).await?).await?;
     // About 50 of these lists fit into the floor.
@@ -358,7 +358,7 @@ async fn watch_streams_beyond_the_budget_are_refused() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_waits_for_the_turn_of_one_that_is_not_read() -> Result<()> {
+async fn a_snapshot_queues_behind_an_unread_snapshot() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = start(directory.path()).await?;
     let snapshots = |name| metric(&server, &format!("cairn_budget_{name}{{resource=\"snapshots\"}}"));

@@ -147,7 +147,7 @@ fn heartbeat(from: u64, to: u64, term: u64) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_a_secret_nobody_speaks_for_a_member_that_is_down() -> Result<()> {
+async fn a_secret_prevents_impersonating_a_stopped_member() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let file = directory.path().join("secret");
     std::fs::write(&file, "the-secret-of-our-members")?;

@@ -95,7 +95,7 @@ async fn sigint_stops_the_server_although_clients_stay() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_idle_server_ends_at_once_and_can_be_started_again() -> Result<()> {
+async fn an_idle_server_exits_at_once_and_can_be_restarted() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut server = Server::start(directory.path(), &[])?;
     for round in 1..=3 {
@@ -108,7 +108,7 @@ async fn an_idle_server_ends_at_once_and_can_be_started_again() -> Result<()> {
 
 /// etcd's Go client logs in before it resumes a watch. A token of the stopping process would end that watch for good.
 #[test]
-fn a_client_is_sent_away_before_its_watch_ends() -> Result<()> {
+fn a_client_gets_goaway_before_its_watch_closes() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
     let watch = [

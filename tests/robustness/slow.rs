@@ -86,7 +86,7 @@ async fn clients_that_do_not_finish_a_request_are_disconnected() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_answers_to_clients_that_do_not_read() -> Result<()> {
+async fn large_responses_to_clients_that_do_not_read() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &["--unsafe-no-fsync"])?;
     let port = server.client_port();

@@ -334,7 +334,7 @@ fn restore(run: &mut Run<'_>) -> Result<()> {
     let restored = Command::new(tool)
         .args(command)
         .args(program.flags.iter().filter(|flag| flag.starts_with("--compression=")))
-        .args(["--name", &settings.name, "--initial-cluster", &settings.founders])
+        .args(["--name", &settings.name, "--initial-cluster", &settings.initial_cluster])
         .args(["--initial-advertise-peer-urls", &settings.peer.url(), "--data-dir"])
         .arg(&settings.directory)
         .output()?;

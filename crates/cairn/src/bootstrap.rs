@@ -23,7 +23,7 @@ pub(crate) struct Bootstrap {
     pub(crate) state: ClusterState,
     /// The members in the form of `--initial-cluster`.
     pub(crate) initial_cluster: String,
-    /// The input, besides names and URLs, of the ids of the cluster and its members.
+    /// The cluster token. The IDs of the cluster and its members are derived from it, and from the names and URLs.
     pub(crate) token: String,
     /// The host name that all peers' certificates contain; None if each contains its own.
     pub(crate) server_name: Option<String>,
@@ -41,7 +41,7 @@ pub(crate) enum Found {
 /// `name` is this member's name. `ports` and `peer_tls` are for `--join`, which talks to the other machines.
 ///
 /// # Errors
-/// etcd's message for what is wrong.
+/// The members cannot be determined. The message is etcd's.
 pub(crate) fn find(
     config: &Config,
     name: &str,
@@ -56,7 +56,7 @@ pub(crate) fn find(
         from_srv(config, &Resolver::system()).map(Found::Cluster)
     } else {
         let members = config.initial_members(&config.initial_cluster)?;
-        // A single member has no other to join.
+        // With `--restore-if-empty`, a single member begins a new cluster, since it has no other member to join.
         let restores = config.member.restore_if_empty && members.len() == 1;
         Ok(Found::Cluster(Bootstrap {
             members,
@@ -78,15 +78,15 @@ pub(crate) fn warn_ignored_discovery(config: &Config, wal_dir: &str) {
 
 /// `--join`: bootstraps a cluster with the other machines, or joins theirs.
 fn join(config: &Config, name: &str, ports: &[Listener], peer_tls: tls::Client) -> Result<Found, String> {
-    let (join_config, shared) = applicant(config, name, ports, peer_tls)?;
+    let (join_config, shared) = join_settings(config, name, ports, peer_tls)?;
     match wait(server::find_cluster(&join_config, shared))?? {
         Joined::Cluster(cluster) => of_cluster(config, cluster).map(Found::Cluster),
         Joined::Moved(urls) => Ok(Found::Moved(urls)),
     }
 }
 
-/// The settings and the ports with which a machine without data responds to the others.
-pub(crate) fn applicant(
+/// Returns the `--join` settings and copies of the peer listeners, with which a machine without data responds to the other machines.
+pub(crate) fn join_settings(
     config: &Config,
     name: &str,
     ports: &[Listener],
@@ -99,7 +99,7 @@ pub(crate) fn applicant(
         name: name.to_owned(),
         addresses: url::strings(&config.join.addresses),
         guessed: url::strings(config.join.guessed(&config.listen_peer_urls, &config.advertise_peer_urls)),
-        founders: config.join.founders,
+        initial_member_count: config.join.cluster_size,
         token: config.member.cluster_token.clone(),
         restores_from: config
             .member
@@ -114,7 +114,7 @@ pub(crate) fn applicant(
     Ok((join_config, shared))
 }
 
-/// A cluster whose members were found over the network.
+/// Converts a member list that was received over the network into a [`Bootstrap`].
 pub(crate) fn of_cluster(config: &Config, found: InitialCluster) -> Result<Bootstrap, String> {
     let InitialCluster { state, members } = found;
     let listed = members.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
@@ -130,7 +130,7 @@ pub(crate) fn of_cluster(config: &Config, found: InitialCluster) -> Result<Boots
     })
 }
 
-/// `--discovery-srv`: takes the members from SRV records.
+/// `--discovery-srv`: reads the members from SRV records.
 fn from_srv(config: &Config, resolver: &Resolver) -> Result<Bootstrap, String> {
     let (domain, suffix) = (&config.discovery.srv, &config.discovery.srv_name);
     let advertised: Vec<Advertised> = config.advertise_peer_urls.iter().map(advertised).collect();
@@ -162,7 +162,7 @@ fn from_srv(config: &Config, resolver: &Resolver) -> Result<Bootstrap, String> {
         state: config.member.cluster_state,
         initial_cluster,
         token: config.member.cluster_token.clone(),
-        // As in etcd: without a trusted CA file for peers, their certificates are those of the domain.
+        // As in etcd: without a trusted CA file for peers, each peer's certificate must name the SRV domain.
         server_name: (is_secure && config.security.peer.trusted_ca_file.is_none()).then(|| domain.clone()),
     })
 }
@@ -189,7 +189,7 @@ fn from_service(config: &Config, ports: &[Listener]) -> Result<Bootstrap, String
         return Err("discovery URL should not be set when joining existing initial cluster".to_owned());
     }
     let urls = members.iter().map(|(name, urls)| (name.clone(), url::strings(urls))).collect();
-    let id = server::founders(&urls, &token)?.keys().next().copied().unwrap_or_default();
+    let id = server::initial_members(&urls, &token)?.keys().next().copied().unwrap_or_default();
     logging::note(&Note::new(Level::Info, "Bootstrapping cluster using v3 discovery."));
     let joining = discovery::join(service, id, &own, |found| cluster::parse(found).is_ok());
     let initial_cluster = wait(server::responding(ports, joining))?.map_err(|error| {
@@ -218,17 +218,16 @@ fn from_service(config: &Config, ports: &[Listener]) -> Result<Bootstrap, String
     Ok(Bootstrap { members: found, state, initial_cluster, token, server_name: None })
 }
 
-/// Runs a future that may wait for other members for days. SIGINT and SIGTERM end it with an error: the first process of
-/// a container ignores signals without a handler.
+/// Runs a future that may wait for other members for days. SIGINT and SIGTERM cancel it with an error. They need handlers, because the first process of a container ignores signals that have none.
 pub(crate) fn wait<T>(future: impl Future<Output = T>) -> Result<T, String> {
-    let unheard = |error| format!("cannot listen for signals: {error}");
+    let to_message = |error| format!("cannot listen for signals: {error}");
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| format!("cannot start a runtime: {error}"))?;
     runtime.block_on(async {
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(unheard)?;
-        let mut terminate = signal(SignalKind::terminate()).map_err(unheard)?;
+        let mut interrupt = signal(SignalKind::interrupt()).map_err(to_message)?;
+        let mut terminate = signal(SignalKind::terminate()).map_err(to_message)?;
         ctl::default_signals::suspend();
         let result = tokio::select! {
             output = future => Ok(output),
@@ -250,13 +249,13 @@ mod tests {
     use simple_dns::{CLASS, Name, Packet, RCODE, ResourceRecord};
 
     use super::*;
-    use settings::config::load::{System, Verdict, load};
+    use settings::config::load::{System, LoadOutcome, load};
 
     fn config(flags: &str) -> Config {
         let args: Vec<String> = format!("cairn --data-dir=x {flags}").split(' ').map(str::to_owned).collect();
         let system = System::EMPTY;
-        match load(&settings::line::Line::read(&args, |_| false), &[], &system).verdict {
-            Verdict::Serve(config) => *config,
+        match load(&settings::line::Line::read(&args, |_| false), &[], &system).outcome {
+            LoadOutcome::Serve(config) => *config,
             _ => panic!("{flags}"),
         }
     }

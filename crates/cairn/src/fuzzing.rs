@@ -3,11 +3,10 @@
 use std::io;
 use std::path::Path;
 
-use settings::config::load::{System, Verdict, load};
+use settings::config::load::{System, LoadOutcome, load};
 use settings::line::Line;
 
-/// Loads a configuration from `input`: lines with environment variables, a line with the command line, which begins
-/// with `cairn` and is split at blanks, and then the file `c.yml`.
+/// Loads a configuration from `input`, which has three parts: lines with environment variables, one command line that begins with `cairn` and is split at spaces, and the contents of the configuration file `c.yml`.
 ///
 /// # Panics
 /// If loading fails without a message.
@@ -26,7 +25,7 @@ pub fn start(input: &[u8]) {
         let (name, value) = line.split_once('=').unwrap_or((line, ""));
         env.push((name.to_owned(), value.to_owned()));
     }
-    // The original bytes: a file may be no text.
+    // The file gets the original bytes, which need not be UTF-8.
     let file = &input[input.len() - rest.len().min(input.len())..];
     let read = |path: &Path| match path.to_str() {
         Some("c.yml") => Ok(file.to_vec()),
@@ -42,13 +41,13 @@ pub fn start(input: &[u8]) {
             ..System::EMPTY
         },
     );
-    match loaded.verdict {
-        Verdict::Serve(config) => {
+    match loaded.outcome {
+        LoadOutcome::Serve(config) => {
             let _ = config.initial_members(&config.initial_cluster);
         }
-        Verdict::Help | Verdict::Version => {}
-        Verdict::Refuse(invalid) => assert!(!invalid.message.is_empty(), "a refusal without a word"),
-        Verdict::Stop { stderr, code } => {
+        LoadOutcome::Help | LoadOutcome::Version => {}
+        LoadOutcome::Refuse(invalid) => assert!(!invalid.message.is_empty(), "a refusal without a word"),
+        LoadOutcome::Stop { stderr, code } => {
             let silent = stderr.is_empty() && loaded.notes.is_empty();
             assert!(!silent, "exit {code} without a word");
         }
@@ -59,7 +58,7 @@ pub fn start(input: &[u8]) {
 mod tests {
     /// The corpus of the fuzz target in tests/fuzz.
     #[test]
-    fn starts_of_the_corpus_are_taken_or_refused() {
+    fn fuzz_corpus_inputs_load_or_fail_with_a_message() {
         testkit::corpus("start", super::start);
     }
 }

@@ -39,13 +39,13 @@ More help:
   cairn --help | less    All commands, and all flags of the server
 ";
 
-/// The help that a line asks for. Programs search `--help` and any output in a pipe, so only a terminal gets the summary.
+/// The help for a command line. Only `-h` or `help` on a terminal prints the summary, because programs search the output of `--help`, and any output in a pipe, for flags.
 pub(crate) fn of(line: &Line, is_terminal: bool) -> String {
     let wants_all = line.arguments().iter().any(|word| word.contains("-help"));
     if line.program == Program::Cairn && is_terminal && !wants_all { summary() } else { full(line.program) }
 }
 
-/// The groups of commands. The first have a line for each command, and the others only its name.
+/// The short help, which lists the commands by group. The first groups have a description of each command, and the others only the names.
 fn summary() -> String {
     const DESCRIBED_GROUPS: usize = 3;
     let mut text = "Usage:
@@ -143,7 +143,7 @@ fn go_arch() -> &'static str {
 }
 
 /// A short description of a kind of value.
-pub(crate) fn holds(kind: Kind) -> String {
+pub(crate) fn describe_kind(kind: Kind) -> String {
     match kind {
         Kind::Bool => "true or false".to_owned(),
         Kind::Text => "text".to_owned(),
@@ -268,7 +268,7 @@ These are the flags of the server, each with its default or `<the kind of its va
                 Status::Accepted(reason) => format!(" **Has no effect:** {reason}."),
                 Status::Gone => " **Removed,** as in etcd 3.7.".to_owned(),
             };
-            let kind = holds(flag.kind);
+            let kind = describe_kind(flag.kind);
             let value = if flag.default.is_empty() { format!("<{kind}>") } else { flag.default.to_owned() };
             let choices = match flag.kind {
                 Kind::Choice(words) | Kind::Choices(words) => format!(" Values: {}.", words.join(", ")),

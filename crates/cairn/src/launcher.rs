@@ -1,11 +1,13 @@
-//! The ports, the discovery and the signals of a process that does not serve yet. [`server::prepare`] decides what it does.
+//! Implements [`server::Launcher`] for the real process, between the opening of its ports and the start of its member.
+//!
+//! [`server::prepare`] decides which steps a start needs, such as finding the cluster, a repair or a restore. This module does the steps that need the ports, the discovery settings or signal handlers.
 
 use std::convert::Infallible;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use clock::Backoff;
-use server::{Answer, ClusterState, StartError, Step, Waiting};
+use server::{StepResult, ClusterState, StartError, Step, Waiting};
 use settings::config::{Config, url};
 use settings::note::{Level, Note};
 
@@ -14,18 +16,18 @@ use crate::listeners::Ports;
 use crate::offline::newest;
 use crate::{logging, repair, systemd};
 
-/// The pauses before a start begins again.
+/// The delays before a step of the start is retried.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// The pause between two looks at the backups that wait for an operator, and for founders that run.
+/// The longest pause between two checks while the start waits because of existing backups. Each check looks for an operator's decision, and for initial members that are running.
 const BACKUPS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A process between the opening of its ports and the start of its member.
 pub(crate) struct Launcher<'a> {
     config: &'a Config,
-    /// None only during a repair, which closes those for clients.
+    /// `None` only while a step has borrowed the ports. A repair closes the client ports.
     ports: Option<Ports>,
-    /// Set from the first step on whose time grows with the data.
+    /// While this is set, systemd's start timeout is extended. It is set at the first step whose duration grows with the data.
     extension: Option<Sender<Infallible>>,
     backoff: Backoff,
 }
@@ -39,12 +41,12 @@ impl<'a> Launcher<'a> {
         self.ports.take().expect("the ports are open between two steps")
     }
 
-    /// The other machines and liveness probes keep connecting while this one waits.
-    fn answer_probes(&self, member: &server::Config) -> Result<(), String> {
+    /// Responds on the peer ports while this process waits, since the other machines and liveness probes keep connecting.
+    fn respond_to_probes(&self, member: &server::Config) -> Result<(), String> {
         let ports = server::Launcher::peer_listeners(self);
         let (join, ports) =
-            bootstrap::applicant(self.config, &member.duties.name, ports, member.peer_tls.clone())?;
-        server::answer_probes(&join, ports).map(drop)
+            bootstrap::join_settings(self.config, &member.duties.name, ports, member.peer_tls.clone())?;
+        server::respond_to_probes(&join, ports).map(drop)
     }
 
     async fn pause(&mut self) {
@@ -53,43 +55,43 @@ impl<'a> Launcher<'a> {
 }
 
 impl server::Launcher for Launcher<'_> {
-    fn search(&mut self, member: &mut server::Config) -> Result<Answer, StartError> {
+    fn search(&mut self, member: &mut server::Config) -> Result<StepResult, StartError> {
         let ports = self.take_ports();
         let found =
             bootstrap::find(self.config, &member.duties.name, &ports.listeners.peer, member.peer_tls.clone());
         self.ports = Some(ports);
         Ok(match found.map_err(StartError::Cluster)? {
-            Found::Cluster(cluster) => enter(self.config, cluster, member),
+            Found::Cluster(cluster) => adopt_cluster(self.config, cluster, member),
             Found::Moved(urls) => {
                 tracing::warn!(
                     to = urls.join(","),
                     "the cluster has moved to other machines; this machine starts as a replica of the \
                      cluster"
                 );
-                Answer::Moved(urls)
+                StepResult::Moved(urls)
             }
         })
     }
 
-    fn repair(&mut self, member: &mut server::Config) -> Result<Answer, StartError> {
+    fn repair(&mut self, member: &mut server::Config) -> Result<StepResult, StartError> {
         let granted = repair::rejoin(member, self.take_ports()).map_err(StartError::Cluster)?;
         self.ports = Some(Ports::open(self.config).map_err(StartError::Cluster)?);
-        let Some(cluster) = granted else { return Ok(Answer::RepairBlocked) };
-        Ok(enter(
+        let Some(cluster) = granted else { return Ok(StepResult::RepairBlocked) };
+        Ok(adopt_cluster(
             self.config,
             bootstrap::of_cluster(self.config, cluster).map_err(StartError::Cluster)?,
             member,
         ))
     }
 
-    fn restore(&mut self, member: &server::Config) -> Result<Option<Answer>, StartError> {
+    fn restore(&mut self, member: &server::Config) -> Result<Option<StepResult>, StartError> {
         let attempt = async {
-            self.answer_probes(member)?;
+            self.respond_to_probes(member)?;
             match newest::restore(member.clone()).await {
                 Ok(true) => {}
                 Ok(false) => {
                     tracing::info!("there are no backups to restore");
-                    return Ok(Some(Answer::NoBackups));
+                    return Ok(Some(StepResult::NoBackups));
                 }
                 Err(reason) => {
                     let hint = "fix the reported problem, or run `cairn restore` on this machine and choose \
@@ -109,7 +111,7 @@ impl server::Launcher for Launcher<'_> {
             remove that flag";
         tracing::warn!(reason, "waiting for the cluster");
         let pause = async {
-            self.answer_probes(member)?;
+            self.respond_to_probes(member)?;
             self.pause().await;
             Ok(())
         };
@@ -119,7 +121,7 @@ impl server::Launcher for Launcher<'_> {
     fn await_backups(&mut self, member: &server::Config, what: &str, reason: &str) -> Result<(), StartError> {
         tracing::warn!(reason, "waiting for {what}");
         let pause = async {
-            self.answer_probes(member)?;
+            self.respond_to_probes(member)?;
             tokio::time::sleep(self.backoff.next_delay_within(BACKUPS_INTERVAL)).await;
             Ok(())
         };
@@ -148,7 +150,7 @@ impl server::Launcher for Launcher<'_> {
             | Step::ReadBackups
             | Step::AwaitRestore
             | Step::AwaitBackups
-            | Step::Found
+            | Step::Bootstrap
             | Step::Join
             | Step::Follow
             | Step::Refuse(_) => {}
@@ -157,8 +159,8 @@ impl server::Launcher for Launcher<'_> {
     }
 }
 
-/// Gives a new member the settings of its first start.
-fn enter(config: &Config, cluster: Bootstrap, member: &mut server::Config) -> Answer {
+/// Copies the cluster that was found into the settings of a new member, and logs it.
+fn adopt_cluster(config: &Config, cluster: Bootstrap, member: &mut server::Config) -> StepResult {
     let Bootstrap { members, state, initial_cluster, token, server_name } = cluster;
     let message = match state {
         ClusterState::New if member.backup.is_some() || config.member.cluster_state != state => {

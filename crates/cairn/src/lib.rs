@@ -1,18 +1,23 @@
-//! The `cairn` binary as a function: its commands, the log, and the start of a member.
+//! The code of the `cairn` binary: its commands, its server log, and the start of a member.
+//!
+//! The binary also replaces etcd's programs when it is called through a link named `etcd`, `etcdctl` or `etcdutl`. So many messages, exit codes and formats here are copies of theirs.
+//!
+//! Commands form *trees*, as in Go's cobra library, which etcdctl uses: a command has flags, and subcommands `below` it. A *family* is a command with subcommands, and a `Call` is a parsed command line. A `Note` is a log message as a value, which can be created before the log is open. A member's *store* is its database, the file `member/cairn.redb`.
 //!
 //! | module | what it does |
 //! |---|---|
 //! | `help` | prints `--help` and `--version` |
 //! | `serve` | runs a member until it stops |
+//! | `launcher` | does the network steps of a start, before the member serves |
 //! | `bootstrap` | finds the members of a new cluster |
-//! | `repair` | takes a damaged member back into its cluster, and starts the process anew |
+//! | `repair` | restarts the process of a damaged member, and requests its repair |
 //! | `listeners` | opens ports, with TLS |
-//! | `memory`, `open_files` | `--memory-mlock`, and the limit of open files |
+//! | `memory`, `open_files`, `core_files` | `--memory-mlock`, the limit of open files, and the prevention of core dumps |
 //! | `output` | prints to standard output |
 //! | `logging` | writes the log in etcd's format |
 //! | `systemd` | notifies the service manager |
 //! | `tool` | reads the invocation, and has the subcommands |
-//! | `offline` | work on the files of a stopped member |
+//! | `offline` | works on the files of a stopped member |
 //! | `proxies` | runs `gateway` and `grpc-proxy` |
 
 #[macro_use(eprint, eprintln)]
@@ -41,7 +46,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use settings::config::load::{Loaded, System, Verdict, WRONG_SETTING, load, refusal_notes};
+use settings::config::load::{Loaded, System, LoadOutcome, WRONG_SETTING, load, refusal_notes};
 use settings::config::{self, Config};
 use settings::line::{Line, Program};
 use settings::note::Note;
@@ -56,7 +61,7 @@ pub fn main() -> ExitCode {
     // Keys, values and directories need not be UTF-8.
     let words = Vec::from_iter(std::env::args_os().map(|word| go_compat::text::of(word.as_bytes())));
     let Invocation { line, action } = Invocation::read(&words, Path::is_dir);
-    if is_etcds(&line, &action) {
+    if acts_as_etcd(&line, &action) {
         tty::pass_bytes();
     }
     let result = match action {
@@ -73,8 +78,8 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Whether the process stands in for one of etcd's programs, as `cairn ctl` and `cairn util` do too.
-fn is_etcds(line: &Line, action: &Action) -> bool {
+/// Whether the process acts as one of etcd's programs: by its name, or through `cairn ctl` or `cairn util`.
+fn acts_as_etcd(line: &Line, action: &Action) -> bool {
     line.program != Program::Cairn || matches!(action, Action::Command(root, _) if root.name() != "cairn")
 }
 
@@ -82,7 +87,7 @@ fn is_etcds(line: &Line, action: &Action) -> bool {
 fn start(line: &Line) -> ExitCode {
     let env = Vec::from_iter(std::env::vars_os().map(|(name, value)| {
         let name = name.to_string_lossy().into_owned();
-        // Secrets keep the form that they have in 0.7.0.
+        // Only directories keep bytes that are not UTF-8. Other values are converted lossily as in release 0.7.0, so that a secret with such bytes stays the same.
         let value = if name.ends_with("_DIR") {
             go_compat::text::of(value.as_bytes())
         } else {
@@ -97,9 +102,9 @@ fn start(line: &Line) -> ExitCode {
         commit: help::COMMIT,
         ..System::FILES
     };
-    let Loaded { notes, verdict } = load(line, &env, &system);
-    match verdict {
-        Verdict::Serve(mut config) => match logging::start(&config.log) {
+    let Loaded { notes, outcome } = load(line, &env, &system);
+    match outcome {
+        LoadOutcome::Serve(mut config) => match logging::start(&config.log) {
             Ok(()) => {
                 notes.iter().for_each(logging::note);
                 config.member.is_named_etcd = line.program == Program::Etcd;
@@ -110,13 +115,13 @@ fn start(line: &Line) -> ExitCode {
                 ExitCode::FAILURE
             }
         },
-        Verdict::Help => output::print(&help::of(line, tty::stdout().is_terminal())),
-        Verdict::Version => output::print(&help::version()),
-        Verdict::Refuse(invalid) => {
+        LoadOutcome::Help => output::print(&help::of(line, tty::stdout().is_terminal())),
+        LoadOutcome::Version => output::print(&help::version()),
+        LoadOutcome::Refuse(invalid) => {
             tool::explain_refusal(line, || log_refusal(&[notes, refusal_notes(&invalid.message)].concat()));
             ExitCode::from(WRONG_SETTING)
         }
-        Verdict::Stop { stderr, code } => {
+        LoadOutcome::Stop { stderr, code } => {
             tool::explain_refusal(line, || {
                 log_refusal(&notes);
                 eprint!("{stderr}");
@@ -160,10 +165,9 @@ fn set_failpoints() -> Result<(), String> {
     web::serve_failpoints(&address).map(drop).map_err(|error| format!("failpoints at {address}: {error}"))
 }
 
-/// The address of this machine on the route to the members of its cluster that are given as addresses, else on its default
-/// route, else on the route to the members that are given as names.
+/// Guesses the address at which other members reach this machine. It is the local address of the first route that exists: to a member that is given by IP address, the default route, or to a member that is given by name.
 fn default_host(members: &[&str]) -> Option<IpAddr> {
-    // Reserved for documentation.
+    // This address is reserved for documentation, so only the default route leads to it.
     const ELSEWHERE: &str = "192.0.2.1";
     let (addresses, names): (Vec<&str>, Vec<&str>) =
         members.iter().partition(|member| member.parse::<IpAddr>().is_ok());

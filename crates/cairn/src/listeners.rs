@@ -25,7 +25,7 @@ pub(crate) struct Ports {
     pub(crate) client_cert_auth: bool,
     /// TLS for clients, if they need a certificate.
     pub(crate) client_tls: Option<Server>,
-    /// The servers whose certificates matter, by the kind of port.
+    /// The TLS servers whose certificates are monitored, each with its kind of port: `client` or `peer`.
     pub(crate) certificates: Vec<(&'static str, Server)>,
 }
 
@@ -52,33 +52,33 @@ impl Ports {
         warn_unused_tls("peer", &peer, &config.listen_peer_urls);
         warn_unused_tls("client", &client, &client_urls);
         let peer_tls = Client::new(peer.clone()).map_err(invalid)?;
-        let without =
+        let missing_certificate =
             |url: &Url| format!("cannot listen on TLS for {url}: KeyFile and CertFile are not presented");
-        let at_peers = server(&peer, &PEER_PROTOCOLS, &config.listen_peer_urls, without)?;
-        let without = |url: &Url| {
+        let at_peers = server(&peer, &PEER_PROTOCOLS, &config.listen_peer_urls, missing_certificate)?;
+        let missing_certificate = |url: &Url| {
             format!(
                 "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme"
             )
         };
         let protocols = if http.is_empty() { &CLIENT_PROTOCOLS[..] } else { &GRPC_PROTOCOLS };
-        let at_clients = server(&client, protocols, &config.listen_client_urls, without)?;
-        let at_http = server(&client, &CLIENT_PROTOCOLS, http, without)?;
+        let at_clients = server(&client, protocols, &config.listen_client_urls, missing_certificate)?;
+        let at_http = server(&client, &CLIENT_PROTOCOLS, http, missing_certificate)?;
         let at_metrics = metrics_server(config, &client)?;
-        let attended = |urls: &[Url], server: &Option<Server>| {
+        let bind_for_clients = |urls: &[Url], server: &Option<Server>| {
             let ports = bind(config, urls, server.as_ref(), &limits.clients)?.into_iter();
             let ports: std::io::Result<Vec<_>> =
-                ports.map(|port| port.with_lobby(logging::waiting::reason)).collect();
+                ports.map(|port| port.with_not_ready_handler(logging::waiting::reason)).collect();
             ports.map_err(|error| format!("cannot listen for clients: {error}"))
         };
         let listeners = Listeners {
-            client: attended(&config.listen_client_urls, &at_clients)?,
-            http: attended(http, &at_http)?,
-            metrics: attended(&config.listen_metrics_urls, &at_metrics)?,
+            client: bind_for_clients(&config.listen_client_urls, &at_clients)?,
+            http: bind_for_clients(http, &at_http)?,
+            metrics: bind_for_clients(&config.listen_metrics_urls, &at_metrics)?,
             peer: bind(config, &config.listen_peer_urls, at_peers.as_ref(), &limits.peers)?,
         };
         // Members do not verify each other's self-signed certificates.
         let at_peers = at_peers.filter(|_| !peer.self_signed);
-        let client_tls = at_clients.clone().or_else(|| at_http.clone()).filter(|_| client.asks_clients());
+        let client_tls = at_clients.clone().or_else(|| at_http.clone()).filter(|_| client.requires_client_cert());
         let used = [("client", at_clients), ("client", at_http), ("client", at_metrics), ("peer", at_peers)];
         let certificates = used.into_iter().filter_map(|(kind, server)| Some((kind, server?))).collect();
         Ok(Ports { listeners, peer_tls, client_cert_auth: client.client_cert_auth, client_tls, certificates })
@@ -157,16 +157,16 @@ fn warn_unused_tls(kind: &str, settings: &Settings, urls: &[Url]) {
     }
 }
 
-/// TLS for listeners; None if no URL uses it.
+/// The TLS server for the listeners of `urls`; `None` if no URL uses TLS. `missing_certificate` builds the error for a TLS URL without a certificate.
 fn server(
     settings: &Settings,
     protocols: &[&str],
     urls: &[Url],
-    without: impl Fn(&Url) -> String,
+    missing_certificate: impl Fn(&Url) -> String,
 ) -> Result<Option<Server>, String> {
     let Some(first) = urls.iter().find(|url| url.is_secure()) else { return Ok(None) };
     if settings.is_empty() {
-        return Err(without(first));
+        return Err(missing_certificate(first));
     }
     Server::new(settings.clone(), protocols).map(Some).map_err(|error| error.to_string())
 }
@@ -188,7 +188,7 @@ fn bind(
     limit: &ConnectionLimit,
 ) -> Result<Vec<Listener>, String> {
     let is_same = |one: &Url, other: &Url| match (one.socket_addr(), other.socket_addr()) {
-        // Port 0 is a new port each time. 0.0.0.0 and [::] are the same addresses.
+        // Port 0 selects a new port each time. 0.0.0.0 and [::] count as the same address.
         (Some(one), Some(other)) => {
             let is_same_address =
                 one.ip() == other.ip() || one.ip().is_unspecified() && other.ip().is_unspecified();
@@ -226,12 +226,12 @@ fn listen(config: &Config, url: &Url, acceptor: Acceptor) -> Result<Listener, St
         &config.listen_metrics_urls,
         &config.listen_peer_urls,
     ];
-    let is_apart = urls
+    let has_separate_ipv6 = urls
         .into_iter()
         .flatten()
         .filter_map(Url::socket_addr)
         .any(|other| other.is_ipv6() && !other.ip().is_unspecified() && other.port() == address.port());
-    let bind = if is_apart { transport::bind_to } else { transport::bind };
+    let bind = if has_separate_ipv6 { transport::bind_to } else { transport::bind };
     bind(address, config.socket_reuse_address, config.socket_reuse_port)
         .map(|listener| Listener::tcp(listener, acceptor))
         .map_err(|error| format!("listen tcp {address}: bind: {}", go_compat::system_words(&error)))

@@ -1,20 +1,20 @@
-//! The log, in the format of etcd's.
+//! The server log, in etcd's format.
 //!
-//! All crates log through `tracing`. Events are written as zap would (`line.rs`): as JSON with `level`, `ts`,
+//! All crates log through `tracing`. Events are written as etcd's logging library zap writes them (`line.rs`): as JSON with `level`, `ts`,
 //! `caller`, `msg` and the event's fields, or in columns with `--log-format=console`. A separate thread writes
 //! (`queue.rs`), so that a stopped terminal or a full pipe does not block the server.
 //!
-//! Where standard error is a terminal and `--log-format` is not given, lines are for people instead (`people.rs`).
+//! If standard error is a terminal and `--log-format` is not given, the lines have a human-readable format instead (`human_format.rs`).
 //!
 //! * A field whose `Debug` output is a list of JSON values, such as `?urls` for a `Vec<String>`, becomes a JSON list.
 //!   A `SystemTime` becomes a time like `ts`.
 //! * The targets [`FATAL`] and [`PANIC`] turn an error event into a line of that level.
-//! * Events of dependencies are written from level warn on.
+//! * Events of dependencies are written only at level warn and above.
 
 pub(crate) mod access;
 mod journal;
 mod line;
-mod people;
+mod human_format;
 mod queue;
 mod rotate;
 pub(crate) mod waiting;
@@ -47,18 +47,18 @@ pub(crate) const PANIC: &str = "panic";
 /// The maximum size of the queue for a slow reader, in bytes. Further lines are dropped.
 const QUEUE_BYTES: usize = 8 * 1024 * 1024;
 
-/// The format, which depends on where lines go if no flag decides.
-fn settled_format(options: &Options) -> Format {
+/// The format to use. Without `--log-format`, it depends on whether the lines go to a terminal.
+fn effective_format(options: &Options) -> Format {
     let is_terminal = options.outputs == ["stderr"] && tty::stderr().is_terminal();
     let is_coloured = tty::stderr().has_colours();
-    options.format.unwrap_or(if is_terminal { Format::People { is_coloured } } else { Format::Json })
+    options.format.unwrap_or(if is_terminal { Format::HumanReadable { is_coloured } } else { Format::Json })
 }
 
 fn open(options: &Options, format: Format) -> Result<Vec<Box<dyn Write + Send>>, String> {
     let open = |output: &String| -> Result<Box<dyn Write + Send>, String> {
         match output.as_str() {
-            // These lines are escaped before they get their colours.
-            "stderr" if matches!(format, Format::People { .. }) => Ok(Box::new(tty::stderr().unescaped())),
+            // Human-readable lines are already escaped. Escaping them again would destroy their colour codes.
+            "stderr" if matches!(format, Format::HumanReadable { .. }) => Ok(Box::new(tty::stderr().unescaped())),
             "stderr" => Ok(Box::new(tty::stderr())),
             "stdout" => Ok(Box::new(tty::stdout())),
             JOURNAL => match Journal::open() {
@@ -100,14 +100,14 @@ struct Log {
 /// # Errors
 /// No thread can be started, an output cannot be opened, or the log is already started.
 pub(crate) fn start(options: &Options) -> Result<(), String> {
-    // The log needs a thread, like everything else. Without this check the process would fail with no message.
+    // Check that threads can be started at all. The log is written by a thread, so without this check the process would fail with no message.
     std::thread::Builder::new().spawn(|| ()).map(|probe| drop(probe.join())).map_err(|error| {
         format!(
             "cannot start a thread: {error}; check the limit of processes (ulimit -u, pids.max, TasksMax=) and that the \
              seccomp profile allows clone3, which Docker before 20.10.10 does not"
         )
     })?;
-    let (level, format) = (options.level, settled_format(options));
+    let (level, format) = (options.level, effective_format(options));
     let outputs = open(options, format)?;
     let log = Log { level, format, queue: Queue::start(outputs, QUEUE_BYTES, dropped) };
     if LOG.set(log).is_err() {
@@ -133,11 +133,11 @@ pub(crate) fn start(options: &Options) -> Result<(), String> {
     Ok(())
 }
 
-/// The line about lines that were dropped.
+/// The log line that reports how many lines were dropped.
 fn dropped(lines: u64) -> String {
     let message = "log lines were dropped: the output of the server log is too slow; check its disk, or the \
         program that reads it";
-    noted(&Note::new(Level::Warn, message).with("dropped", lines), Format::Json, SystemTime::now())
+    format_note(&Note::new(Level::Warn, message).with("dropped", lines), Format::Json, SystemTime::now())
 }
 
 fn push(line: String) {
@@ -146,21 +146,21 @@ fn push(line: String) {
     }
 }
 
-/// Writes a message from before the start of the log.
+/// Writes a [`Note`], which may have been created before the log was started.
 pub(crate) fn note(note: &Note) {
     if let Some(log) = LOG.get().filter(|log| note.level >= log.level) {
-        log.queue.push(noted(note, log.format, SystemTime::now()));
+        log.queue.push(format_note(note, log.format, SystemTime::now()));
     }
 }
 
-/// Writes a text for people, if the log is for them.
-pub(crate) fn for_people(text: impl FnOnce() -> String) {
-    if let Some(log) = LOG.get().filter(|log| matches!(log.format, Format::People { .. })) {
+/// Writes `text` as it is, but only if the log has the human-readable format.
+pub(crate) fn if_human_readable(text: impl FnOnce() -> String) {
+    if let Some(log) = LOG.get().filter(|log| matches!(log.format, Format::HumanReadable { .. })) {
         log.queue.push(text());
     }
 }
 
-fn noted(note: &Note, format: Format, at: SystemTime) -> String {
+fn format_note(note: &Note, format: Format, at: SystemTime) -> String {
     let mut line = Line::new(format, note.level, at, note.at.file(), note.at.line());
     line.message(&note.message);
     for (name, value) in &note.fields {
@@ -169,8 +169,7 @@ fn noted(note: &Note, format: Format, at: SystemTime) -> String {
     line.end()
 }
 
-/// Flushes the log when dropped, or gives up after some seconds without progress. `main` holds it, so a panic flushes
-/// too.
+/// A guard that flushes the log when it is dropped, and gives up after some seconds without progress. `main` holds one, so a panic flushes the log too.
 pub(crate) struct Finish;
 
 impl Drop for Finish {
@@ -192,7 +191,7 @@ struct ToLog<F> {
 impl<S: Subscriber, F: Fn(String) + 'static> Layer<S> for ToLog<F> {
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
         let level = level_of(metadata);
-        // `waiting` needs the events of level info.
+        // Events of level info are enabled even if they are not written, because the module `waiting` reads them.
         (level >= self.level || level >= Level::Info)
             && (level >= Level::Warn || !line::is_foreign(metadata.target()))
     }
@@ -324,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn the_level_is_the_least_that_is_written() {
+    fn events_below_the_log_level_are_not_written() {
         let log = |level| {
             lines(level, || {
                 tracing::debug!("1");
@@ -355,7 +354,7 @@ mod tests {
     fn notes_become_lines_too() {
         let at = SystemTime::UNIX_EPOCH;
         let note = Note::new(Level::Warn, "odd").text("key", "a").with("list", vec!["b"]);
-        let line = noted(&note, Format::Json, at);
+        let line = format_note(&note, Format::Json, at);
         assert!(line.starts_with(
             r#"{"level":"warn","ts":"1970-01-01T00:00:00.000000Z","caller":"cairn/logging.rs:"#
         ));

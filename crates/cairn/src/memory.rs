@@ -19,14 +19,15 @@ use server::{Member, anonymous_bytes};
 /// The interval at which [`monitor`] checks the budget.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// One size for each kind of mimalloc's pages, which it keeps in separate regions. The last has a page of its own.
+/// One block size for each size class of mimalloc's pages, which it keeps in separate regions.
 const BLOCK_SIZES: [usize; 4] = [8 << 10, 64 << 10, 256 << 10, OWN_PAGE];
+/// A block size for which mimalloc uses a separate page.
 const OWN_PAGE: usize = 1 << 20;
 
-/// The bytes that are allocated between two measurements. Once the process has grown by as many, no freed memory is left.
+/// The bytes that [`free_again`] allocates between two measurements of the process. Once the process has grown by this much, all freed memory has been reused.
 const STEP: usize = 1 << 20;
 
-/// mimalloc returns memory a second after it was freed, a part each time that it frees a page.
+/// mimalloc returns memory to the system a second after it was freed, and only a part each time that it frees a page. So a page is freed [`PURGES`] times, at this interval.
 const PURGE_INTERVAL: Duration = Duration::from_millis(100);
 const PURGES: usize = 20;
 
@@ -54,10 +55,10 @@ pub(crate) fn lock() -> Result<(), String> {
     Err(format!("cannot lock memory (--memory-mlock): {why}"))
 }
 
-/// Starts a thread that returns freed memory whenever memory is short or requests were refused. It ends after the member.
+/// Starts a thread that returns freed memory whenever memory is short or requests were refused. The thread exits after the member is dropped.
 ///
 /// # Errors
-/// The system has no thread for it.
+/// The thread cannot be started.
 pub(crate) fn monitor(member: &Arc<Member>) -> Result<(), String> {
     let member = Arc::downgrade(member);
     let check = move || {
@@ -92,7 +93,7 @@ fn return_freed_memory() -> Result<(), Errno> {
     platform::lock_memory()
 }
 
-/// Allocates the freed memory in blocks of this size and frees it, because the allocator tries only once to return a page.
+/// Reuses all freed memory for blocks of `size` bytes, and frees the blocks again. The allocator attempts to return a page only once after it was freed, and the earlier attempt has failed because of the lock.
 fn free_again(size: usize) {
     let Some(before) = anonymous_bytes() else { return };
     let mut blocks = Vec::new();
@@ -103,12 +104,12 @@ fn free_again(size: usize) {
     }
 }
 
+/// Allocates `size` bytes without writing to them.
 fn untouched(size: usize) -> Vec<u8> {
     black_box(Vec::with_capacity(size))
 }
 
-/// True if the capabilities of this process are limited to a user namespace, as in a rootless container. The limit of
-/// the system applies then.
+/// True if the capabilities of this process are limited to a user namespace, as in a rootless container. `RLIMIT_MEMLOCK` then applies despite `CAP_IPC_LOCK`.
 fn is_in_user_namespace() -> bool {
     const WHOLE: [&str; 3] = ["0", "0", "4294967295"];
     std::fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| !map.split_whitespace().eq(WHOLE))

@@ -1,12 +1,11 @@
 //! Work on the files of a stopped member: restore and inspect a backup, defragment a store, hash its history.
 //!
-//! **Problem.** An operator restores a cluster once in years, in a hurry, and from the only file that is left. There
-//! is no time for a tool that leaves half a data directory, or that fails at the start of the member.
+//! **Problem.** An operator restores a cluster rarely, in a hurry, and often from the only remaining file. A restore must therefore never leave a partial data directory, or a member that fails at its start.
 //!
 //! **Idea.** No member exists before all checks have passed. A restore builds the member beside its destination, opens it as a start would,
 //! and renames it: see [`restore`]. Its source is one of these:
 //!
-//! | from | ends in a SHA-256 | |
+//! | source | ends in a SHA-256 | verification |
 //! |---|---|---|
 //! | `etcdctl snapshot save` | yes | checked |
 //! | a stopped member's `member/snap/db` | no | accepted with `--skip-hash-check`; every page and row is still checked |

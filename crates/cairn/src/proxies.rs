@@ -2,7 +2,7 @@
 
 use ctl::{Command, Failure, Run, group};
 use discovery::Resolver;
-use proxy::{COMMANDS, Proxy, Running, Verdict};
+use proxy::{COMMANDS, Proxy, Running, ParsedCommand};
 use settings::line::{Line, Program};
 use settings::note::Level;
 use tokio::runtime::Builder;
@@ -13,7 +13,7 @@ use crate::{core_files, logging, open_files, systemd};
 /// Runs a proxy. The exit codes are etcd's.
 pub(crate) fn run(line: &Line, words: &[String]) -> Result<String, Failure> {
     match proxy::read(if line.program == Program::Etcd { "etcd" } else { "cairn" }, words) {
-        Verdict::Serve(proxy, unused) => match serve(proxy, &line.words, &unused) {
+        ParsedCommand::Serve(proxy, unused) => match serve(proxy, &line.words, &unused) {
             Ok(()) => Ok(String::new()),
             Err(message) => {
                 tracing::error!(
@@ -24,7 +24,7 @@ pub(crate) fn run(line: &Line, words: &[String]) -> Result<String, Failure> {
                 Err(Failure::reported(1))
             }
         },
-        Verdict::Stop { stdout, stderr, code } => {
+        ParsedCommand::Stop { stdout, stderr, code } => {
             eprint!("{stderr}");
             if code == 0 { Ok(stdout) } else { Err(Failure::reported(code)) }
         }
@@ -33,23 +33,23 @@ pub(crate) fn run(line: &Line, words: &[String]) -> Result<String, Failure> {
 
 fn serve(proxy: Proxy, args: &[String], unused: &[String]) -> Result<(), String> {
     core_files::forbid();
-    let level = if proxy.is_debugged() { Level::Debug } else { Level::Info };
+    let level = if proxy.is_debug() { Level::Debug } else { Level::Info };
     logging::start(&logging::Options { level, ..logging::Options::default() })
         .inspect_err(|error| eprintln!("{error}"))?;
     tracing::info!(?args, "Running: ");
     if !unused.is_empty() {
         tracing::warn!(?unused, "ignoring arguments that are not flags");
     }
-    let unheard = |error| format!("cannot start a runtime: {error}");
+    let to_message = |error| format!("cannot start a runtime: {error}");
     let machine = open_files::machine(admission::MemoryLimit::Auto);
     let threads = machine.shards();
     let mut builder =
         if proxy.has_shards() { Builder::new_current_thread() } else { Builder::new_multi_thread() };
-    let runtime = builder.worker_threads(threads).enable_all().build().map_err(unheard)?;
+    let runtime = builder.worker_threads(threads).enable_all().build().map_err(to_message)?;
     let connections = open_files::for_clients(machine)?;
     runtime.block_on(async {
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(unheard)?;
-        let mut terminate = signal(SignalKind::terminate()).map_err(unheard)?;
+        let mut interrupt = signal(SignalKind::interrupt()).map_err(to_message)?;
+        let mut terminate = signal(SignalKind::terminate()).map_err(to_message)?;
         ctl::default_signals::suspend();
         let stopping = async move {
             let name = tokio::select! {

@@ -1,4 +1,4 @@
-//! `--auto-repair`: the restart of the process of a damaged member ([`server::repair_after`]).
+//! The process's part of `--auto-repair`: a damaged member restarts its own process ([`server::repair_after`]), and then requests a fresh copy of the data from its cluster.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
@@ -38,11 +38,10 @@ pub(crate) fn read_settings(path: &Path) -> io::Result<Vec<u8>> {
     Ok(contents)
 }
 
-/// Asks the cluster for the repair, and sets the data aside if it is granted. The client ports are closed meanwhile, so that
-/// clients try other members.
+/// Requests the repair from the cluster, and moves the data aside if it is granted. Returns the cluster to join, or `None` if the repair is blocked. The client ports are closed meanwhile, so that clients use other members.
 ///
 /// # Errors
-/// The member was removed for good, the data cannot be set aside, or a signal ends the process.
+/// The member was removed permanently, the data cannot be moved aside, or a signal has arrived.
 pub(crate) fn rejoin(member: &server::Config, ports: Ports) -> Result<Option<InitialCluster>, String> {
     let mut listeners = ports.listeners;
     let peer = std::mem::take(&mut listeners.peer);
@@ -51,11 +50,10 @@ pub(crate) fn rejoin(member: &server::Config, ports: Ports) -> Result<Option<Ini
     wait(server::rejoin(member, peer))?.map_err(|error| error.to_string())
 }
 
-/// Replaces this process with one that has the same arguments and the same id. Nothing in memory outlives the damage, and no
-/// service manager has to restart it.
-pub(crate) fn start_anew() -> ExitCode {
+/// Replaces this process with a new one that has the same arguments and the same PID. No damaged state in memory survives, and no service manager has to restart the process.
+pub(crate) fn restart_process() -> ExitCode {
     drop(logging::Finish);
-    let error = match successor() {
+    let error = match restart_command() {
         Ok(mut command) => command.exec(),
         Err(error) => error,
     };
@@ -64,7 +62,8 @@ pub(crate) fn start_anew() -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn successor() -> io::Result<Command> {
+/// The command that starts this program again, with the contents of [`PIPES`] on its standard input.
+fn restart_command() -> io::Result<Command> {
     // This path also works after the file was replaced with that of another version.
     const SELF: &str = "/proc/self/exe";
     let program = if Path::new(SELF).exists() { SELF.into() } else { std::env::current_exe()? };
@@ -82,12 +81,12 @@ fn successor() -> io::Result<Command> {
     Ok(command)
 }
 
-/// Gives a restarted process its name back, by which `ps` and `pgrep` find it. Linux has named it after `/proc/self/exe`.
+/// Restores the name of a restarted process, by which `ps` and `pgrep` find it. Linux has named the process `exe`, after `/proc/self/exe`.
 pub(crate) fn restore_process_name() {
     let is_renamed = std::fs::read("/proc/self/comm").is_ok_and(|name| name == b"exe\n");
     let called = std::env::args_os().next().map(PathBuf::from).filter(|_| is_renamed);
     if let Some(name) = called.as_deref().and_then(Path::file_name) {
-        // The name is a convenience.
+        // A failure is ignored, since nothing depends on the name.
         let _ = std::fs::write("/proc/self/comm", name.as_bytes());
     }
 }

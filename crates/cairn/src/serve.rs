@@ -1,4 +1,4 @@
-//! A member in this process, from its start to its end.
+//! Runs a member in this process: starts it, waits for a signal or an error, and stops it.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -20,11 +20,10 @@ use crate::logging;
 use crate::memory;
 use crate::{core_files, repair, systemd};
 
-/// How long an orderly stop may take. Then the process exits anyway: acknowledged writes are in the log already.
+/// How long an orderly stop may take. Then the process exits anyway: acknowledged writes are in the WAL already.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a member runs after its removal from the cluster, so that it can answer the request and, as leader, tell the
-/// others (etcd's number).
+/// How long a member runs after its removal from the cluster, so that it can respond to the request and, as leader, inform the other members. etcd uses the same delay.
 const REMOVED_DELAY: Duration = Duration::from_secs(1);
 
 /// See [`server::Config::lone_start_delay`]. Peers dial every 100 ms.
@@ -36,7 +35,7 @@ pub(crate) fn serve(config: &Config) -> ExitCode {
     repair::restore_process_name();
     match start(config) {
         Ok(started) => wait(config, started),
-        Err(NotStarted::Damaged) => repair::start_anew(),
+        Err(NotStarted::Damaged) => repair::restart_process(),
         Err(NotStarted::Failed(mut error)) => {
             // systemd sets this variable, and its sandbox makes most directories read-only.
             if error.to_lowercase().contains("read-only file system")
@@ -52,7 +51,7 @@ pub(crate) fn serve(config: &Config) -> ExitCode {
     }
 }
 
-/// A running member, and the events that end it.
+/// A running member, and the signal handlers that stop it.
 struct Started {
     handle: Handle,
     runtime: Runtime,
@@ -61,9 +60,9 @@ struct Started {
 }
 
 enum NotStarted {
-    /// The member repairs itself at the next start.
+    /// The data are damaged. The process restarts, and then repairs the member.
     Damaged,
-    /// The reason.
+    /// The start has failed with this message.
     Failed(String),
 }
 
@@ -88,7 +87,7 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
     let ports = Ports::open(config)?;
     let mut member = member_config(config, &ports)?;
     member.certificates = ports.certificates.clone();
-    // A member with data starts and reports the key, since its cluster may need its vote.
+    // An unsafe key prevents only a first start. A member with data starts and reports the key, since its cluster may need its vote.
     if let Some(why) = server::unsafe_keys(&member).pop_first().filter(|_| config.is_vacant) {
         return Err(why.into());
     }
@@ -96,7 +95,7 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
     let role =
         server::prepare(&mut member, &mut launcher).map_err(|error| NotStarted::after(&member, &error))?;
     if matches!(role, Role::Member(Some(_))) {
-        // Machines join a promoted replica, also once --replica-of is removed.
+        // The member is a promoted replica. Other machines must be able to join it even after --replica-of is removed.
         member.duties.auto_promote |= !config.is_auto_promote_given;
         member.duties.auto_replace |= !config.is_auto_replace_given;
     }
@@ -106,7 +105,7 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
     let embedded = embed::Config { ports: config.ports.clone(), ..embed::Config::new(member, listeners) };
     let before_serving = || {
         drop(launcher);
-        // A signal may follow the first response at once.
+        // Signals are caught before the first response, since one may follow it at once.
         catch_signals()
     };
     let (handle, signals) =
@@ -187,15 +186,15 @@ fn log_unused_proxies() {
 
 /// The settings of the member.
 fn member_config(config: &Config, ports: &Ports) -> Result<server::Config, String> {
-    // A damaged member that has no record of its cluster asks these for its repair.
+    // A damaged member that has no record of its cluster requests its repair from these members.
     let named = cluster::parse(&config.initial_cluster).unwrap_or_default();
     let member = config.member.clone();
     Ok(server::Config {
-        duties: server::DutySettings {
+        duties: server::ControllerSettings {
             name: member_name(config),
             peer_urls: url::strings(&config.advertise_peer_urls),
             client_urls: url::strings(&config.advertise_client_urls),
-            // Members that were added to a cluster at the default peer URL would be on the same machine.
+            // With the default peer URL, any other member would be on the same machine, so the start need not wait for peers.
             lone_start_delay: match url::strings(&config.advertise_peer_urls) == ["http://localhost:2380"] {
                 true => Duration::ZERO,
                 false => LONE_START_DELAY,
@@ -222,7 +221,7 @@ fn member_name(config: &Config) -> String {
     machine.filter(|name| !name.is_empty()).unwrap_or_else(|| config.member.duties.name.clone())
 }
 
-/// Waits until the member has read its lists. Its ports without TLS serve meanwhile.
+/// Waits until the member has read its certificate revocation lists. Its ports without TLS serve meanwhile.
 async fn await_revocation_lists(member: &server::Member) {
     let mut logged = String::new();
     while let Some(error) = server::unread_revocation_list(member).await {
@@ -238,6 +237,7 @@ async fn await_revocation_lists(member: &server::Member) {
     }
 }
 
+/// Waits until the member must stop, and stops it. Restarts the process for a repair or a change of role.
 fn wait(config: &Config, started: Started) -> ExitCode {
     let Started { handle, runtime, mut interrupt, mut terminate } = started;
     let member = handle.member();
@@ -251,7 +251,7 @@ fn wait(config: &Config, started: Started) -> ExitCode {
             let addresses = listeners::client_urls(config);
             log_addresses(&addresses);
             let has_console = config.ports.json && config.ports.console;
-            logging::for_people(|| welcome(&addresses, &member.config().data_dir, has_console));
+            logging::if_human_readable(|| welcome(&addresses, &member.config().data_dir, has_console));
             systemd::ready();
         }
         std::future::pending::<Infallible>().await
@@ -282,7 +282,7 @@ fn wait(config: &Config, started: Started) -> ExitCode {
             false => tracing::error!(error, "the member is exiting because of an error"),
         }
         handle.detach();
-        return if repairs { repair::start_anew() } else { ExitCode::FAILURE };
+        return if repairs { repair::restart_process() } else { ExitCode::FAILURE };
     }
     if !restarts {
         systemd::stopping();
@@ -306,7 +306,7 @@ fn wait(config: &Config, started: Started) -> ExitCode {
             "the member did not stop in time; skipping the rest of the graceful shutdown"
         ),
     }
-    // After a signal, the next start finishes the change of role.
+    // A restart for a change of role is skipped if a signal has arrived meanwhile. The next start then finishes the change.
     let is_signalled = async {
         tokio::select! {
             biased;
@@ -315,5 +315,5 @@ fn wait(config: &Config, started: Started) -> ExitCode {
             () = tokio::time::sleep(Duration::from_millis(1)) => false,
         }
     };
-    if restarts && !runtime.block_on(is_signalled) { repair::start_anew() } else { ExitCode::SUCCESS }
+    if restarts && !runtime.block_on(is_signalled) { repair::restart_process() } else { ExitCode::SUCCESS }
 }

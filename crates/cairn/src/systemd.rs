@@ -4,8 +4,7 @@
 //! is never sent: it would show that the sending thread runs, not that clients are served. `/livez` and `/readyz`
 //! show that.
 //!
-//! The protocol is one datagram, so no crate stands in for it; `sd-notify` would wait for ever for a manager that does not
-//! read.
+//! The protocol is a single datagram, so no library is used. `sd-notify` would block for ever if the manager does not read.
 
 use std::convert::Infallible;
 use std::ffi::OsStr;
@@ -16,13 +15,13 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// The time for a send to a manager that does not read.
+/// The timeout of a send, in case the manager does not read.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Held while a wait is reported, so that none follows the readiness.
+/// Whether readiness was reported. The lock is held while a wait is reported, so that no such report follows `READY=1`.
 static IS_READY: Mutex<bool> = Mutex::new(false);
 
-/// Shows in `systemctl status` why the member does not serve yet. Any thread may call this, so it hardly waits for the manager.
+/// Shows in `systemctl status` why the member does not serve yet. Any thread may call this, so the send has a very short timeout.
 pub(crate) fn waiting(reason: &str) {
     let is_ready = IS_READY.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|_| !*is_ready) {
@@ -37,7 +36,7 @@ pub(crate) fn ready() {
     *IS_READY.lock().unwrap_or_else(PoisonError::into_inner) = true;
     match notify("READY=1") {
         Ok(true) => {
-            // The last wait may be from before the process replaced itself.
+            // Clear the status in any case, since it may be from before the process restarted itself.
             let _ = notify("STATUS=");
             tracing::info!("successfully notified init daemon");
         }
@@ -65,11 +64,11 @@ pub(crate) fn extend_start_timeout() -> Sender<Infallible> {
 
 /// Reports that the member is stopping.
 pub(crate) fn stopping() {
-    // The manager also sees the process exit.
+    // A failure is ignored, since the manager also sees the process exit.
     let _ = notify("STOPPING=1");
 }
 
-/// Sends a state. False if there is no service manager.
+/// Sends a state such as `READY=1`. Returns false if there is no service manager.
 fn notify(state: &str) -> io::Result<bool> {
     match std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) {
         Some(socket) => send(&socket, state, SEND_TIMEOUT).map(|()| true),

@@ -1,4 +1,4 @@
-//! The tree of commands, and those that need no cluster: etcdutl's, backups, shell completion and the man page.
+//! Runs the commands of `cairn`, and defines those that need no cluster: etcdutl's, backups, shell completion and the man page.
 //!
 //! `offline` does the work on files. This module parses arguments and prints results.
 
@@ -38,7 +38,7 @@ pub(crate) fn run(root: &'static ctl::Command, line: &[String]) -> Result<String
             eprintln!("--{} has no effect, since this command works on a file.", flag.name);
         }
     }
-    // etcdutl and etcdctl each have a command of this name.
+    // etcdutl and etcdctl each have a `defrag`, and `cairn defrag` is etcdutl's. Without --data-dir, the operator probably meant etcdctl's.
     let is_online =
         root.name() == "cairn" && line[0] == "defrag" && !line.iter().any(|word| word.starts_with("--data"));
     let hint = if is_online { "\nTo defragment a running member, use `cairn ctl defrag`." } else { "" };
@@ -46,7 +46,7 @@ pub(crate) fn run(root: &'static ctl::Command, line: &[String]) -> Result<String
         .map_err(|Failure { message, code }| Failure { message: message.map(|why| why + hint), code })
 }
 
-/// Explains why the server has refused its arguments. `as_server` prints the server's own reason, which a mistyped command does not need.
+/// Explains why the server has refused its arguments. If they look like a mistyped command, this suggests a command. Otherwise it calls `as_server`, which prints the server's own reason.
 pub(crate) fn explain_refusal(line: &Line, as_server: impl FnOnce()) {
     let (is_etcd, line) = (line.program == Program::Etcd, line.arguments());
     let Some(word) = unknown_word(line) else { return as_server() };
@@ -83,8 +83,10 @@ fn member_files(call: &Call, wal: &str) -> Result<datadir::DataDir, Failure> {
     Ok(Directories::of_command(data.unwrap_or("."), wal, "")?.files())
 }
 
+/// Checks that all flags in `names` are given.
+///
 /// # Errors
-/// cobra's message if some of these flags are not given.
+/// A flag is missing. The message is that of etcdutl.
 fn required(call: &Call, names: &[&str]) -> Result<(), Failure> {
     let missing: Vec<String> =
         names.iter().filter(|name| !call.flags.is_given(name)).map(|name| format!("{name:?}")).collect();

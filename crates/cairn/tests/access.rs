@@ -384,17 +384,17 @@ fn check_setups(client_certificates: bool, peer_ports: &[PeerPort]) {
 }
 
 #[test]
-fn every_cell_without_client_certificates() {
+fn the_access_table_holds_without_client_certificates() {
     check_setups(false, &[PeerPort::Plain, PeerPort::OwnCa]);
 }
 
 #[test]
-fn every_cell_with_client_certificates() {
+fn the_access_table_holds_with_client_certificates() {
     check_setups(true, &[PeerPort::Plain, PeerPort::OwnCa, PeerPort::Listed]);
 }
 
 #[test]
-fn every_cell_with_one_ca() {
+fn the_access_table_holds_with_one_ca() {
     check_setups(true, &[PeerPort::OneCa, PeerPort::Intermediate]);
 }
 

@@ -69,7 +69,7 @@ fn stop(running: &Process) {
 }
 
 #[test]
-fn nothing_is_written_or_promised_while_the_directory_is_away_and_its_return_leaves_no_gap() {
+fn backups_pause_while_the_directory_is_away_and_resume_without_gap() {
     let location = Location::new();
     let line = format!("$0 $@ {}", location.flag());
     let ([machine], running) = founded(&line);
@@ -93,7 +93,7 @@ fn nothing_is_written_or_promised_while_the_directory_is_away_and_its_return_lea
 }
 
 #[test]
-fn lost_backups_begin_anew_by_a_fact_or_by_command_and_stay_reported() {
+fn lost_backups_restart_on_evidence_or_request_and_stay_reported() {
     for is_emptied in [true, false] {
         let location = Location::new();
         let line = format!("$0 $@ {}", location.flag());
@@ -127,7 +127,7 @@ fn a_leader_that_began_with_a_snapshot_takes_the_missing_entries_from_another_me
     let missing = revision(&old);
     old.put("later");
     let mut new = Machine::new("new");
-    new.member.founders.clear();
+    new.member.initial_cluster.clear();
     let _joined = new.start(&format!("{line} --join={} --cluster-size=1", old.member.advertised()));
     wait_until("it leads", || new.cairn("ctl endpoint status").contains(", true, false"));
     location.move_back();
@@ -169,7 +169,7 @@ fn a_forced_start_that_ignores_the_backups_takes_the_writes_of_a_member() {
 }
 
 #[test]
-fn a_failover_refuses_beside_backups_that_are_away_until_it_is_told_to_ignore_them() {
+fn a_failover_with_unreadable_backups_needs_the_flag_to_ignore_them() {
     let location = Location::new();
     let ([member], running) = founded(&format!("{SECRET} $0 $@ {}", location.flag()));
     back_up(&[&member]);

@@ -157,7 +157,7 @@ fn a_backup_url_is_logged_without_secrets_and_a_comment_gets_a_warning() {
 
 /// Members have written backups with such a URL, so the commands that restore them must accept it too.
 #[test]
-fn a_command_names_a_setting_without_effect_and_goes_on() {
+fn a_command_warns_of_an_ignored_setting_and_continues() {
     let backups = Backups::new();
     let folder = backups.0.path().join("moved # nightly");
     fs::rename(backups.0.path().join("backups"), &folder).unwrap();

@@ -27,7 +27,7 @@ fn version_comes_first_as_etcds() {
 
 /// Sources without a repository get the commit from the build.
 #[test]
-fn version_tells_the_commit() {
+fn version_prints_the_commit() {
     let stdout = text(&cairn(&["--version"]).stdout);
     let printed = stdout.lines().find_map(|line| line.strip_prefix("Git SHA: ")).unwrap();
     assert_eq!(printed, env!("CAIRN_COMMIT"));
@@ -67,7 +67,7 @@ fn an_unknown_flag_is_an_error_with_code_2() {
 }
 
 #[test]
-fn a_near_miss_names_the_right_command() {
+fn a_mistyped_command_suggests_the_right_one() {
     for (line, meant) in [
         ("serve --name a", "cairn without a command, which starts the server"),
         ("membr list", "cairn member"),

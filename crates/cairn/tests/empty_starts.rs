@@ -92,9 +92,9 @@ fn a_first_start_waits_until_it_can_read_the_backups_and_creates_a_missing_direc
 }
 
 #[test]
-fn a_late_founder_joins_once_the_others_run() {
+fn a_late_initial_member_joins_once_the_others_run() {
     let (mut machines, (_dir, _, line)) = (["a", "b", "c"].map(Machine::new), folder());
-    Member::found(machines.iter_mut().map(|machine| &mut machine.member));
+    Member::form_cluster(machines.iter_mut().map(|machine| &mut machine.member));
     let [a, b, late] = &machines;
     let running = [a, b].map(|machine| machine.spawn(CAIRN, &line));
     back_up(a, "kept");
@@ -105,10 +105,10 @@ fn a_late_founder_joins_once_the_others_run() {
 }
 
 #[test]
-fn machines_of_join_wait_beside_their_backups_with_another_id_and_a_neighbour_does_not() {
+fn join_waits_for_own_backups_under_another_id_only() {
     let ([mut a, mut b, neighbour], (_dir, url, line)) = (["a", "b", "c"].map(Machine::new), folder());
     run_and_lose(&a, &line, "kept");
-    [a.member.founders, b.member.founders] = Default::default();
+    [a.member.initial_cluster, b.member.initial_cluster] = Default::default();
     let join = format!("{line} --join={},{} --cluster-size=2", a.member.advertised(), b.member.advertised());
     let first = a.spawn(CAIRN, &join);
     let _second = waiting(&b, &join);
@@ -119,7 +119,7 @@ fn machines_of_join_wait_beside_their_backups_with_another_id_and_a_neighbour_do
 }
 
 #[test]
-fn backups_that_appear_after_an_empty_start_are_critical_and_a_restore_asks() {
+fn backups_found_after_an_empty_start_are_critical_and_need_timeline() {
     let (machine, (_dir, url, line)) = (Machine::new("a"), folder());
     run_and_lose(&machine, &line, "kept");
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();

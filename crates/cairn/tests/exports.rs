@@ -8,7 +8,7 @@ use crate::starts::{CAIRN, Machine};
 /// Stopped members that keep the value "old" at revision 2, which is compacted for clients.
 fn with_kept_history<const N: usize>() -> [Machine; N] {
     let mut machines: [Machine; N] = std::array::from_fn(|at| Machine::new(&format!("m{at}")));
-    Member::found(machines.iter_mut().map(|machine| &mut machine.member));
+    Member::form_cluster(machines.iter_mut().map(|machine| &mut machine.member));
     let _running = machines.each_ref().map(|it| it.spawn(CAIRN, "$0 $@ --data-dir=data --keep-history=1h"));
     wait_until("history is kept", || machines[0].cairn("status").contains("History"));
     machines[0].put("old");

@@ -11,7 +11,7 @@ const LINE: &str = "ETCD_CLUSTER_SECRET=the-secret-of-both-regions $0 $@ --data-
 
 fn replica(name: &str, source: &Machine) -> Machine {
     let mut machine = Machine::new(name);
-    machine.member.founders.clear();
+    machine.member.initial_cluster.clear();
     machine.member.sources = source.member.advertised();
     machine
 }
@@ -93,7 +93,7 @@ fn a_copy_stops_no_cluster_even_if_that_was_down() {
 fn a_failover_fences_a_cluster_that_is_serving() {
     let released = std::env::var_os("CAIRN_RELEASED_BIN").unwrap_or_else(|| CAIRN.into());
     let mut members = [Machine::new("a"), Machine::new("b")];
-    Member::found(members.iter_mut().map(|machine| &mut machine.member));
+    Member::form_cluster(members.iter_mut().map(|machine| &mut machine.member));
     let _running = [members[0].spawn(CAIRN, LINE), members[1].spawn(released, LINE)];
     let (standby, _promoted) = standby_of(&members[0]);
     assert_says(&standby, "replica promote --force --failover", "Promoted");

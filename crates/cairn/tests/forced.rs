@@ -17,7 +17,7 @@ fn grown<const N: usize>(flags: &str) -> ([Machine; N], Vec<Process>) {
     assert!(!is_reported(&machines[0]));
     let line = format!("$0 $@ --join={} --cluster-size=1 {flags}", machines[0].member.advertised());
     for machine in &mut machines[1..] {
-        machine.member.founders.clear();
+        machine.member.initial_cluster.clear();
         running.push(machine.spawn(CAIRN, &line));
     }
     wait_until("all vote", || machines.iter().all(|machine| voters(machine) == N));

@@ -112,7 +112,7 @@ fn the_alerts_link_to_the_chosen_page_and_no_member_notices() {
 }
 
 #[test]
-fn what_people_type_is_corrected() {
+fn common_input_mistakes_are_corrected() {
     let operator = Operator::after("cairn init a");
     let typed = "export AWS_KEY='hidden # x'\nETCD_QUOTA_BACKEND_BYTES=8GiB # more\nETCD_PRE_VOTE = yes\nETCD_LOG_LEVL=warn\nETCD_BACKUP_KEY_FILE=/key\n";
     let text = format!("\u{feff}{typed}{}", operator.read("cluster.env")).replace('\n', "\r\n");

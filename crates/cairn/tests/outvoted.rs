@@ -17,7 +17,7 @@ fn stop(process: Process) {
 /// Three running members with this line. The last one has lost a key while it was stopped.
 fn with_lost_key(line: &str) -> ([Machine; 3], Vec<Process>) {
     let mut machines = ["a", "b", "c"].map(Machine::new);
-    Member::found(machines.iter_mut().map(|machine| &mut machine.member));
+    Member::form_cluster(machines.iter_mut().map(|machine| &mut machine.member));
     let mut running = Vec::from(machines.each_ref().map(|machine| machine.spawn(CAIRN, line)));
     let last = &machines[2];
     wait_until("a put succeeds", || last.cairn("ctl put lost 1") == "OK\n");

@@ -75,7 +75,7 @@ fn a_conversion_does_not_move_the_disk_of_the_wal_away() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_takeover_does_not_move_the_database_to_another_disk() {
+fn a_conversion_does_not_move_the_database_to_another_disk() {
     run("
         start --data-dir=data; cairn put key value; stop
         cairn migrate export --data-dir=data --to etcd; disk other 1g

@@ -353,7 +353,7 @@ fn today() -> Release {
 }
 
 #[test]
-fn settings_of_earlier_releases_are_taken() {
+fn settings_of_earlier_releases_are_accepted() {
     let (recorded, today) = (recorded(), today());
     for kind in ["flag", "env", "key"] {
         let settings = of_kind(&recorded, kind);
@@ -387,7 +387,7 @@ fn command_lines_end_as_in_earlier_releases() {
 }
 
 #[test]
-fn commands_answers_metrics_and_log_have_what_earlier_releases_had() {
+fn commands_responses_metrics_and_log_have_what_earlier_releases_had() {
     let today = today();
     let given = &today.commands() | &today.served();
     let is_given = |line: &&String| {

@@ -102,7 +102,7 @@ impl Backup {
             protection: backup::Protection::default(),
             allows_other_files: false,
             compresses: false,
-            has_second_name: false,
+            has_db_hard_link: false,
         }
     }
 
@@ -577,7 +577,7 @@ fn a_restore_to_an_existing_directory_and_the_first_start_keep_its_neighbours() 
 }
 
 #[test]
-fn a_restore_goes_on_beside_whatever_has_the_name_of_a_working_directory() {
+fn a_restore_tolerates_files_named_like_its_working_directories() {
     let beside = ["data.restoring", "data.downloading", "wal.restoring"];
     let within = ["data/.restoring", "data/.downloading", "wal/.restoring"];
     for names in [beside, within] {

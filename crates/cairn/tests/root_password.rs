@@ -6,7 +6,7 @@ use crate::hosts::{command, member, refusal, serving};
 const SOCKET: &str = "--listen-client-urls=unix://client:1";
 
 #[test]
-fn a_required_password_closes_a_cluster_in_use_and_is_taken_as_given() {
+fn a_required_password_is_used_verbatim_and_protects_existing_clusters() {
     let directory = tempfile::tempdir().unwrap();
     let can_put = |user: &str| {
         let line =

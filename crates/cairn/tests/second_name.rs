@@ -220,7 +220,7 @@ fn the_name_follows_a_snapshot_from_the_leader() {
     // The log of a restored member lacks its state.
     restore(&leader, "snapshot restore saved.db");
     let _leader = leader.start("$0 $@ --auto-promote --auto-replace");
-    joiner.member.founders.clear();
+    joiner.member.initial_cluster.clear();
     let join = format!("--data-dir=a.etcd --join={} --cluster-size=1", leader.member.advertised());
     let running = joiner.spawn(CAIRN, &format!("{AS_ETCD} {join}"));
     assert!(joiner.value() == "kept" && is_linked(&joiner));
@@ -233,7 +233,7 @@ fn a_repair_under_any_name_links_the_new_database() {
 }
 
 #[test]
-fn a_database_with_a_damaged_header_is_not_taken_for_etcds() {
+fn a_database_with_a_damaged_header_is_not_mistaken_for_etcds() {
     is_repaired_after(&format!("dd if=/dev/zero of={DATABASE} bs=4096 count=1 conv=notrunc"));
 }
 
@@ -249,7 +249,7 @@ fn a_snapshot_that_is_copied_over_the_file_can_be_restored_from_there() {
 
 fn is_repaired_after(damage: &str) {
     let mut machines = ["a", "b", "c"].map(Machine::new);
-    Member::found(machines.iter_mut().map(|machine| &mut machine.member));
+    Member::form_cluster(machines.iter_mut().map(|machine| &mut machine.member));
     let mut running = Vec::from_iter(machines.iter().map(|one| one.spawn(CAIRN, "$0 etcd $@ --auto-repair")));
     let [a, ..] = &machines;
     a.put("kept");

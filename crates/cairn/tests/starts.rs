@@ -125,7 +125,7 @@ fn a_misread_line_is_refused_with_the_flags_that_open_its_member() {
 }
 
 #[test]
-fn so_is_a_misread_path_also_by_commands() {
+fn a_misread_path_is_refused_by_the_server_and_commands() {
     let machine = Machine::new("a");
     fs::create_dir_all(machine.path("releases/1")).unwrap();
     symlink("releases/1", machine.path("current")).unwrap();
@@ -148,7 +148,7 @@ fn so_is_a_misread_path_also_by_commands() {
 }
 
 #[test]
-fn a_member_that_its_settings_have_named_is_taken_for_no_other() {
+fn a_marked_member_is_not_matched_by_other_settings() {
     let machine = Machine::new("a");
     machine.create("$0 $@", "trial");
     for line in ["$0 --data-dir=./etcd $@", "$0 $@ --data-dir=~/data"] {
@@ -294,7 +294,7 @@ fn cairn_replaces_etcd_with_the_line_of_microk8s() {
     };
     for names in [&["a"][..], &["a", "b", "c"]] {
         let mut machines = Vec::from_iter(names.iter().map(|name| Machine::new(name)));
-        Member::found(machines.iter_mut().map(|machine| &mut machine.member));
+        Member::form_cluster(machines.iter_mut().map(|machine| &mut machine.member));
         let running =
             Vec::from_iter(machines.iter().map(|one| one.spawn(etcd_binaries().join("etcd"), line)));
         let mut running = Vec::from_iter(running.into_iter().map(ready));
@@ -366,7 +366,7 @@ fn directories_and_listeners_are_those_of_etcd() {
 fn machines_of_an_existing_cluster_wait_until_one_has_its_data() {
     let [mut a, mut b] = ["a", "b"].map(Machine::new);
     a.create("$0 $@ --data-dir=unmounted", "kept");
-    [a.member.founders, b.member.founders] = Default::default();
+    [a.member.initial_cluster, b.member.initial_cluster] = Default::default();
     let line = format!(
         "$0 $@ --join={},{} --initial-cluster-state=existing",
         a.member.advertised(),

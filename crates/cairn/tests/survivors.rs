@@ -15,7 +15,7 @@ const BILLION: i64 = 1_000_000_000;
 /// Founders that run with `line`, and have a key.
 pub(crate) fn founded<const N: usize>(line: &str) -> ([Machine; N], Vec<Process>) {
     let mut machines: [Machine; N] = std::array::from_fn(|at| Machine::new(&format!("m{at}")));
-    Member::found(machines.iter_mut().map(|machine| &mut machine.member));
+    Member::form_cluster(machines.iter_mut().map(|machine| &mut machine.member));
     let running = machines.iter().map(|machine| machine.spawn(CAIRN, line)).collect();
     machines[0].put("old");
     machines.iter().for_each(|machine| assert_eq!(machine.value(), "old"));
@@ -59,7 +59,7 @@ fn a_forced_member_takes_the_writes_in_the_backups_and_leaves_one_history() {
     assert_eq!(revision(&a), seen + BILLION);
 
     let mut joiner = Machine::new("joiner");
-    joiner.member.founders.clear();
+    joiner.member.initial_cluster.clear();
     let _joined = joiner.start(&format!("{line} --join={} --cluster-size=1", a.member.advertised()));
     wait_until("it votes", || a.cairn("member list").matches(", false").count() == 2);
     assert_eq!((joiner.value(), revision(&joiner)), ("saved".to_owned(), seen + BILLION));
@@ -85,7 +85,7 @@ fn a_forced_cluster_whose_first_backup_comes_after_a_restart_is_the_one_to_resto
 }
 
 #[test]
-fn a_forced_member_takes_the_writes_of_one_that_runs_unless_told_otherwise() {
+fn a_forced_member_fetches_a_running_members_writes_by_default() {
     let ([a, b, _c], mut running) = founded("$0 $@");
     running.remove(0);
     b.put("new");
@@ -121,7 +121,7 @@ fn a_forced_start_stops_beside_a_member_that_cannot_send_its_newer_writes() {
 #[ignore = "needs etcd"]
 fn a_forced_start_stops_beside_a_member_of_etcd_that_has_newer_writes() {
     let mut machines = ["a", "b", "c"].map(Machine::new);
-    Member::found(machines.iter_mut().map(|machine| &mut machine.member));
+    Member::form_cluster(machines.iter_mut().map(|machine| &mut machine.member));
     let [a, b, c] = &machines;
     let etcd = b.spawn(etcd_binaries().join("etcd"), "$0 $@");
     let [own, other] = [a, c].map(|machine| machine.spawn(CAIRN, "$0 $@"));
@@ -149,7 +149,7 @@ fn one_of_two_voters_keeps_its_revisions_and_a_silent_bucket_holds_up_nothing() 
 }
 
 #[test]
-fn a_look_at_a_copy_shows_its_history_and_the_copy_is_raised_if_it_ever_is_the_member() {
+fn a_forced_copy_raises_its_revision_only_as_the_real_member() {
     let ([a, b, _c], mut running) = founded("$0 $@");
     a.put("last");
     running.remove(0);
@@ -211,7 +211,7 @@ fn a_forced_copy_takes_nothing_from_a_cluster_that_has_a_leader() {
 }
 
 #[test]
-fn a_forced_copy_takes_nothing_from_the_backups_of_its_running_original() {
+fn a_forced_copy_ignores_the_backups_of_its_running_source() {
     an_old_copy_keeps_its_history::<1>();
 }
 
@@ -250,7 +250,7 @@ fn a_restored_snapshot_is_forced_beside_the_backups_of_a_raised_cluster() {
     drop(forced);
     std::fs::remove_dir_all(a.path("m0.etcd")).unwrap();
     let peer = a.member.advertised();
-    let founders = &a.member.founders;
+    let founders = &a.member.initial_cluster;
     a.cairn(&format!(
         "snapshot restore saved.db --name=m0 --initial-cluster={founders} --initial-advertise-peer-urls={peer}"
     ));
@@ -261,7 +261,7 @@ fn a_restored_snapshot_is_forced_beside_the_backups_of_a_raised_cluster() {
 /// A replica of `source`, and the line with which it runs.
 pub(crate) fn standby(name: &str, source: &Machine, flags: &str) -> (Machine, String, Process) {
     let mut machine = Machine::new(name);
-    machine.member.founders.clear();
+    machine.member.initial_cluster.clear();
     let line = format!("{SECRET} $0 $@ {flags} --replica-of={}", source.member.advertised());
     let running = machine.start(&line);
     assert_eq!(machine.value(), "old");
@@ -293,7 +293,7 @@ fn a_promotion_takes_the_writes_of_another_replica() {
 }
 
 #[test]
-fn a_promotion_takes_the_writes_in_the_backups_unless_told_otherwise() {
+fn a_promotion_fetches_the_writes_in_the_backups_by_default() {
     let folder = tempfile::tempdir().unwrap();
     let ([member], running) = founded(&format!("{SECRET} $0 $@ {}", backup_flag(&folder)));
     back_up(&[&member]);

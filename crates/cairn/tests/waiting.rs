@@ -65,7 +65,7 @@ fn every_port_responds_whatever_the_process_waits_for() {
         (format!("--discovery-token=t --discovery-endpoints={client}"), "started failed"),
     ] {
         let mut machine = Machine::new("a");
-        machine.member.founders.clear();
+        machine.member.initial_cluster.clear();
         let Member { client: metrics, peer: secure, .. } = Machine::new("ports").member;
         let ports = format!("--auto-tls --listen-metrics-urls={},{}", metrics.url(), secure.secure_url());
         let running = machine.spawn(CAIRN, &format!("$0 $@ {ports} {flags}"));
@@ -87,8 +87,8 @@ fn every_port_responds_whatever_the_process_waits_for() {
 fn clients_that_connect_during_the_wait_are_served_after_it() {
     let [mut a, mut b] = ["a", "b"].map(Machine::new);
     let join = format!("$0 $@ --join={},{} --cluster-size=2", a.member.advertised(), b.member.advertised());
-    a.member.founders.clear();
-    b.member.founders.clear();
+    a.member.initial_cluster.clear();
+    b.member.initial_cluster.clear();
     let secure = Machine::new("ports").member.client;
     let urls = format!("--auto-tls --listen-client-urls={},{}", a.member.client.url(), secure.secure_url());
     let _a = a.spawn(CAIRN, &format!("{join} {urls}"));
@@ -123,7 +123,7 @@ fn clients_that_connect_during_the_wait_are_served_after_it() {
 #[test]
 fn the_metrics_port_responds_during_the_wait_for_a_repair() {
     let mut machines = ["a", "b", "c"].map(Machine::new);
-    Member::found(machines.iter_mut().map(|machine| &mut machine.member));
+    Member::form_cluster(machines.iter_mut().map(|machine| &mut machine.member));
     let running = machines.each_ref().map(|machine| machine.spawn(CAIRN, "$0 $@ --auto-repair"));
     let [a, ..] = &machines;
     wait_until("it can be repaired", || a.path("a.etcd/member/repair.json").exists());

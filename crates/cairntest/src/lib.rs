@@ -1,7 +1,7 @@
 //! Starts a throwaway etcd-compatible cluster for a test, and injects faults into it.
 //!
 //! [`Cluster::start`] runs `cairn dev`. The binary is the one in `CAIRN_BIN`, or else `cairn` in `PATH`. The cluster stops
-//! when it is dropped or the test process dies. Every control returns when its effect is visible, so a test never sleeps.
+//! when it is dropped or the test process dies. A *control* is a request that injects or ends a fault. Every control returns when its effect is visible, so a test never sleeps.
 //! The calls block, and need no async runtime.
 //!
 //! `tests/lock.rs` is an example. The folders `go` and `python` have the same wrapper for those languages.
@@ -15,7 +15,7 @@ use std::{env, fmt};
 
 use serde::Deserialize;
 
-/// Longer than the time after which the cluster gives up a control.
+/// The timeout for a response. It is longer than the cluster's own timeout for a control, so that the cluster's error arrives first.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The state of a cluster, and what the last control has done.
@@ -111,7 +111,7 @@ struct Process(Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // This closes standard input first, which ends the process.
+        // `wait` closes the child's standard input first, which makes it exit.
         let _ = self.0.wait();
     }
 }
@@ -122,19 +122,18 @@ impl Cluster {
         Self::start_on_port(members, 0)
     }
 
-    /// As [`Cluster::start`], with this client port for the first member and the next ports for the others.
-    /// The port 0 selects free ports.
+    /// Starts a cluster with this client port for the first member, and the next ports for the others. The port 0 selects free ports.
     pub fn start_on_port(members: usize, port: u16) -> Result<Self, Error> {
         let binary = env::var_os("CAIRN_BIN").filter(|path| !path.is_empty());
         Self::start_binary_on_port(binary.unwrap_or_else(|| "cairn".into()), members, port)
     }
 
-    /// As [`Cluster::start`], with this binary.
+    /// Starts a cluster like [`Cluster::start`], but runs `binary` instead of searching for `cairn`.
     pub fn start_binary(binary: impl AsRef<OsStr>, members: usize) -> Result<Self, Error> {
         Self::start_binary_on_port(binary, members, 0)
     }
 
-    /// As [`Cluster::start_on_port`], with this binary.
+    /// Starts a cluster like [`Cluster::start_on_port`], but runs `binary` instead of searching for `cairn`.
     pub fn start_binary_on_port(binary: impl AsRef<OsStr>, members: usize, port: u16) -> Result<Self, Error> {
         let mut command = Command::new(&binary);
         command.args(["dev", &format!("--members={members}")]).stdin(Stdio::piped()).stdout(Stdio::piped());

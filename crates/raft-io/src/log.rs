@@ -5,10 +5,9 @@ use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
-/// What a member must not forget, in the file `log` of its directory.
+/// The durable state of a member, in the file `log` of its directory.
 ///
-/// After an error the process must end: the write may or may not be on the disk, and a second attempt may report success
-/// without having written anything. So all calls after an error fail, too.
+/// After an error the process must exit: the write may or may not be on the disk, and a second attempt may report success without having written anything. So all calls after an error fail, too.
 #[derive(Debug)]
 pub struct Log {
     path: PathBuf,
@@ -40,7 +39,7 @@ impl Log {
         let damaged =
             |error| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display()));
         let (stored, whole) = Stored::decode(&bytes).map_err(damaged)?;
-        // A crash may have cut the last write.
+        // A crash may have left the last write incomplete, so that part is removed.
         file.set_len(whole as u64)?;
         file.sync_all()?;
         sync_directory(directory)?;
@@ -139,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_is_there_after_each_start() {
+    fn all_commands_survive_each_restart() {
         let directory = tempfile::tempdir().unwrap();
         for lives in 1..20 {
             let (mut log, stored) = Log::open(directory.path()).unwrap();

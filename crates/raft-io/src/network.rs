@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! hello    "cairn-raft 1\n", cluster (8 bytes), sender (8), receiver (8), sender's address (4 and as many)
-//! answer   one byte: 1 if both belong to the same cluster, and this is the receiver
+//! response one byte: 1 if both belong to the same cluster, and this is the receiver
 //! then     messages, each after its length (4 bytes)
 //! ```
 
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 const VERSION: &[u8] = b"cairn-raft 1\n";
 
-/// Messages that may wait for one member; others are lost, and raft sends again what matters.
+/// The most messages that may wait for one member. Further ones are dropped, and Raft resends what it needs.
 const WAITING: usize = 1000;
 
 /// The time limit for a connection and its hello, and for each write.
@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two attempts to reach a member.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Connections from members, and from anybody else, at a time.
+/// The most incoming connections at a time, from members or from any other process.
 const CONNECTIONS: usize = 1000;
 
 /// Sends messages to other members, and receives theirs.
@@ -42,7 +42,7 @@ struct Shared {
     links: Mutex<BTreeMap<NodeId, Link>>,
     /// The newest connection from each member.
     incoming: Mutex<BTreeMap<NodeId, TcpStream>>,
-    tell: Box<dyn Fn(Event) + Send + Sync>,
+    on_event: Box<dyn Fn(Event) + Send + Sync>,
 }
 
 struct Link {
@@ -50,7 +50,7 @@ struct Link {
     messages: SyncSender<Message>,
 }
 
-/// What happens in the network. [`Event::tell`] passes it on.
+/// What happens in the network. [`Event::tell`] passes it to Raft.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A message of another member.
@@ -66,13 +66,12 @@ pub enum Event {
     Stranger(Stranger),
 }
 
-/// A process that does not belong to this cluster: it was started with other founders, or at the address of another
-/// member.
+/// A process that does not belong to this cluster: it was started with other initial members, or at the address of another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stranger {
-    /// Its id, as far as known.
+    /// The ID of the process, as far as it is known.
     pub id: NodeId,
-    /// Its address.
+    /// The address of the process.
     pub address: String,
 }
 
@@ -90,10 +89,10 @@ impl fmt::Display for Stranger {
 impl std::error::Error for Stranger {}
 
 impl Event {
-    /// Tells raft of it.
+    /// Passes the event to Raft.
     ///
     /// # Errors
-    /// If it is nothing for raft, but for the people who run the cluster.
+    /// If the event is a [`Stranger`], which Raft cannot handle. Report it to the operator.
     pub fn tell(self, raft: &mut Raft) -> Result<(), Stranger> {
         match self {
             Event::Received(message) => raft.step(message),
@@ -110,30 +109,29 @@ impl Event {
 }
 
 impl Network {
-    /// Listens at `address`, and connects to the `founders`, which are the first members and their addresses. All members
-    /// must be given the same founders, also those that join later: a process with another list is refused.
+    /// Listens at `address`, and connects to the `initial_members`, which are the initial members and their addresses. All members must be given the same list, also those that join later: a process with another list is refused.
     ///
-    /// `tell` is called on other threads; it is best to put the event into a channel.
+    /// `on_event` is called on other threads; it is best to put the event into a channel.
     ///
     /// # Errors
     /// If the address cannot be listened at.
     pub fn start(
         id: NodeId,
         address: &str,
-        founders: &BTreeMap<NodeId, String>,
-        tell: impl Fn(Event) + Send + Sync + 'static,
+        initial_members: &BTreeMap<NodeId, String>,
+        on_event: impl Fn(Event) + Send + Sync + 'static,
     ) -> io::Result<Network> {
         let listener = TcpListener::bind(address)?;
-        let list: Vec<_> = founders.iter().map(|(id, address)| (*id, address.as_bytes().into())).collect();
+        let list: Vec<_> = initial_members.iter().map(|(id, address)| (*id, address.as_bytes().into())).collect();
         let shared = Arc::new(Shared {
             cluster: cluster_id(&list),
             id,
             address: address.to_owned(),
             links: Mutex::default(),
             incoming: Mutex::default(),
-            tell: Box::new(tell),
+            on_event: Box::new(on_event),
         });
-        founders.iter().for_each(|(id, address)| shared.add(*id, address));
+        initial_members.iter().for_each(|(id, address)| shared.add(*id, address));
         let accepting = Arc::clone(&shared);
         thread::spawn(move || accepting.accept(&listener));
         Ok(Network { shared })
@@ -150,14 +148,14 @@ impl Network {
         lock(&self.shared.links).remove(&id);
     }
 
-    /// Sends messages, or loses them.
+    /// Queues messages to be sent. A message is dropped if its receiver is unknown, or if that receiver's queue is full.
     pub fn send(&self, messages: Vec<Message>) {
         let links = lock(&self.shared.links);
         for message in messages {
             let (to, snapshot) = (message.to, matches!(message.body, Body::Snapshot(_)));
             let sent = links.get(&to).is_some_and(|link| link.messages.try_send(message).is_ok());
             if snapshot && !sent {
-                (self.shared.tell)(Event::Lost { to, snapshot });
+                (self.shared.on_event)(Event::Lost { to, snapshot });
             }
         }
     }
@@ -187,21 +185,21 @@ impl Shared {
         thread::spawn(move || shared.send_all(id, &address, &waiting));
     }
 
-    /// Sends what waits for one member, until that is removed.
+    /// Sends the queued messages to one member, until that member is removed.
     fn send_all(&self, to: NodeId, address: &str, waiting: &Receiver<Message>) {
         let (mut connection, mut pause) = (None, PAUSE);
         while let Ok(message) = waiting.recv() {
             let snapshot = matches!(message.body, Body::Snapshot(_));
             if connection.is_none() {
                 let connected = self.connect(to, address);
-                // Somebody has to correct a command line first.
+                // After a refusal the pause is longer, since the operator has to correct the configuration first.
                 let refused =
                     connected.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
                 pause = if refused { TIMEOUT } else { PAUSE };
                 connection = connected.ok();
             }
             let sent = connection.as_mut().is_some_and(|stream| {
-                // What waits already leaves together.
+                // The messages that are already queued are sent with the same flush.
                 let more = waiting.try_iter().take(WAITING);
                 std::iter::once(message).chain(more).try_for_each(|message| write(stream, &message)).is_ok()
                     && stream.flush().is_ok()
@@ -211,7 +209,7 @@ impl Shared {
                 thread::sleep(pause);
                 let lost =
                     waiting.try_iter().filter(|message| matches!(message.body, Body::Snapshot(_))).count();
-                (self.tell)(Event::Lost { to, snapshot: snapshot || lost > 0 });
+                (self.on_event)(Event::Lost { to, snapshot: snapshot || lost > 0 });
             }
         }
     }
@@ -225,10 +223,10 @@ impl Shared {
         let numbers = [self.cluster, self.id.0, to.0].map(u64::to_be_bytes);
         let length = (self.address.len() as u32).to_be_bytes();
         stream.write_all(&[VERSION, numbers.as_flattened(), &length, self.address.as_bytes()].concat())?;
-        let mut answer = [0];
-        stream.read_exact(&mut answer)?;
-        if answer != [1] {
-            (self.tell)(Event::Stranger(Stranger { id: to, address: address.to_owned() }));
+        let mut response = [0];
+        stream.read_exact(&mut response)?;
+        if response != [1] {
+            (self.on_event)(Event::Stranger(Stranger { id: to, address: address.to_owned() }));
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         Ok(BufWriter::new(stream))
@@ -237,14 +235,14 @@ impl Shared {
     fn accept(self: &Arc<Self>, listener: &TcpListener) {
         let open = Arc::new(());
         for stream in listener.incoming() {
-            // Without room for one more, or for its file, others must end first.
+            // At the limit of connections or of file descriptors, wait for other connections to close.
             let (Ok(stream), true) = (stream, Arc::strong_count(&open) <= CONNECTIONS) else {
                 thread::sleep(PAUSE);
                 continue;
             };
             let (shared, open) = (Arc::clone(self), Arc::clone(&open));
             thread::spawn(move || {
-                // A connection that ends is nothing special: its sender opens another one.
+                // A closed connection is normal: its sender opens another one.
                 let _ = shared.receive(stream);
                 drop(open);
             });
@@ -263,21 +261,21 @@ impl Shared {
         let belongs = cluster == self.cluster && to == self.id.0;
         stream.write_all(&[u8::from(belongs)])?;
         if !belongs {
-            (self.tell)(Event::Stranger(Stranger { id: NodeId(from), address }));
+            (self.on_event)(Event::Stranger(Stranger { id: NodeId(from), address }));
             return Ok(());
         }
         if !lock(&self.links).contains_key(&NodeId(from)) {
             self.add(NodeId(from), &address);
         }
         if let Some(before) = lock(&self.incoming).insert(NodeId(from), stream.try_clone()?) {
-            // The sender has given it up. It may have ended long ago already.
+            // The sender has abandoned its previous connection, which may already be closed.
             let _ = before.shutdown(std::net::Shutdown::Both);
         }
         stream.set_read_timeout(None)?;
         let mut stream = BufReader::new(stream);
         loop {
             let message = Message::decode(&bytes(&mut stream)?).map_err(io::Error::other)?;
-            (self.tell)(Event::Received(message));
+            (self.on_event)(Event::Received(message));
         }
     }
 }
@@ -329,22 +327,22 @@ mod tests {
     }
 
     #[test]
-    fn members_of_one_cluster_hear_each_other_and_others_are_refused() {
+    fn members_exchange_messages_and_other_clusters_are_refused() {
         let addresses: Vec<String> = free_addresses().take(4).collect();
         let address = |id: u64| addresses[id as usize - 1].clone();
-        let founders: BTreeMap<NodeId, String> = [1, 2].map(|id| (NodeId(id), address(id))).into();
-        let start = |id: u64, founders: &BTreeMap<NodeId, String>| {
+        let initial_members: BTreeMap<NodeId, String> = [1, 2].map(|id| (NodeId(id), address(id))).into();
+        let start = |id: u64, initial_members: &BTreeMap<NodeId, String>| {
             let (sender, events) = channel();
             let tell = move |event| drop(sender.send(event));
-            (Network::start(NodeId(id), &address(id), founders, tell).unwrap(), events)
+            (Network::start(NodeId(id), &address(id), initial_members, tell).unwrap(), events)
         };
-        let (first, heard_by_first) = start(1, &founders);
-        let (_second, heard_by_second) = start(2, &founders);
+        let (first, heard_by_first) = start(1, &initial_members);
+        let (_second, heard_by_second) = start(2, &initial_members);
         first.send(vec![message(1, 2)]);
         assert_eq!(heard_by_second.recv().unwrap(), Event::Received(message(1, 2)));
 
         // A member that joins has the same list. The others learn its address from itself.
-        let (third, heard_by_third) = start(3, &founders);
+        let (third, heard_by_third) = start(3, &initial_members);
         third.send(vec![message(3, 1)]);
         assert_eq!(heard_by_first.recv().unwrap(), Event::Received(message(3, 1)));
         first.send(vec![message(1, 3)]);

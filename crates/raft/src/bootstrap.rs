@@ -1,19 +1,15 @@
 //! The first entries of a new cluster, and those that make a single member a cluster of its own.
 //!
-//! Both are configuration changes that nobody has voted on. All first members of a new cluster write the same entries,
-//! so any of their logs will do.
+//! Both are configuration changes that are committed without a vote. All initial members of a new cluster write the same entries, so their logs agree.
 
 use std::sync::Arc;
 
 use crate::membership::{Change, ChangeKind, ConfChange, ConfChangeV2};
 use crate::types::{ConfState, Entry, EntryKind, HardState, Index, NodeId, Restored, Term};
 
-/// The first entries of a new cluster: one for each of its first members, committed in term 1 before any election.
-/// `members` are their ids, and a context for the state machine. All of them must pass the same list in the same order;
-/// etcd orders it by id.
+/// The first entries of a new cluster: one for each initial member, committed in term 1 before any election. `members` are their IDs, each with a context for the state machine. All of them must pass the same list in the same order; etcd orders it by ID.
 ///
-/// They must be on the disk before [`crate::Raft::new`] gets them: no [`crate::Persist`] will have them, and the member would
-/// not start again. [`crate::Raft::start`] looks after that by itself.
+/// The entries must be on the disk before [`crate::Raft::new`] gets them: no [`crate::Persist`] will contain them, and the member could not restart. [`crate::Raft::start`] takes care of that by itself.
 pub fn bootstrap(members: &[(NodeId, Arc<[u8]>)]) -> (HardState, Vec<Entry>) {
     let entries = (1..).zip(members).map(|(index, (node, context))| {
         let change = Change { kind: ChangeKind::AddNode, node: *node };
@@ -23,13 +19,11 @@ pub fn bootstrap(members: &[(NodeId, Arc<[u8]>)]) -> (HardState, Vec<Entry>) {
     (HardState { term: Term(1), vote: None, commit }, entries.collect())
 }
 
-/// A number for the cluster that these members found, made from the entries that [`bootstrap`] returns for them.
+/// An ID for the cluster with these initial members, computed from the entries that [`bootstrap`] returns for them.
 ///
-/// A member that was started with another list, and so founded a cluster of its own, must not be added to this one:
-/// both would go on, each with its own answers. So let all members compute this number from the same list, also those
-/// that join later, send it with each message or at the beginning of each connection, and refuse those with another one.
-pub fn cluster_id(founders: &[(NodeId, Arc<[u8]>)]) -> u64 {
-    let (_, entries) = bootstrap(founders);
+/// A member that was started with another list has created a cluster of its own, and must not be added to this one: both would continue, with different data. So let all members compute this ID from the same list, also those that join later. Send it with each message or at the beginning of each connection, and refuse members with another ID.
+pub fn cluster_id(initial_members: &[(NodeId, Arc<[u8]>)]) -> u64 {
+    let (_, entries) = bootstrap(initial_members);
     let bytes = entries.iter().flat_map(|entry| entry.encode());
     // FNV-1a
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
@@ -114,9 +108,9 @@ mod tests {
     }
 
     #[test]
-    fn founders_write_the_same_entries_and_agree_on_the_configuration() {
-        let founders: Vec<_> = ids(&[3, 5, 9]).into_iter().map(|id| (id, Arc::from(*b"{}"))).collect();
-        let (hard_state, entries) = bootstrap(&founders);
+    fn initial_members_write_the_same_entries_and_configuration() {
+        let initial_members: Vec<_> = ids(&[3, 5, 9]).into_iter().map(|id| (id, Arc::from(*b"{}"))).collect();
+        let (hard_state, entries) = bootstrap(&initial_members);
         assert_eq!(hard_state, HardState { term: Term(1), vote: None, commit: Index(3) });
         assert_eq!(entries.iter().map(|e| e.index.0).collect::<Vec<_>>(), [1, 2, 3]);
         assert_eq!(conf_state_after(&ConfState::default(), &entries), ConfState::of(ids(&[3, 5, 9])));

@@ -8,16 +8,14 @@ use std::hash::{BuildHasher as _, RandomState};
 pub struct Config {
     /// This member.
     pub id: NodeId,
-    /// The election timeout. A follower that hears no leader campaigns after this many ticks, and up to as many again,
-    /// drawn at random.
+    /// The election timeout. A follower without contact to a leader campaigns after a random time between this many ticks and twice as many.
     pub election_ticks: u64,
     /// The ticks between two heartbeats of a leader.
     pub heartbeat_ticks: u64,
     /// PreVote: a candidate asks whether it could win before it raises the term, so that a member that was cut off does
     /// not depose the leader when it returns (thesis §9.6).
     pub pre_vote: bool,
-    /// CheckQuorum: a leader that hears no quorum for an election timeout steps down, and a member that has heard a
-    /// leader within one refuses to vote (thesis §6.2, §4.2.3).
+    /// CheckQuorum: a leader without responses from a quorum for an election timeout steps down, and a member that has had contact to a leader within one refuses to vote (thesis §6.2, §4.2.3).
     pub check_quorum: bool,
     /// A member without any entry is sent a snapshot, even if the leader has the whole log. Such a member joins an
     /// existing cluster, since the members that bootstrap one have the first entries from the start; and those entries
@@ -27,10 +25,9 @@ pub struct Config {
     /// For tests and simulations. Without this, a start with voters at index 0 is refused, since a member that joins
     /// with them could elect itself.
     pub static_bootstrap: bool,
-    /// The seed of all random numbers. Every start of every member needs another one: besides election timeouts, it
-    /// tells the reads that this process forwards from those of the process before it.
+    /// The seed of all random numbers. Every start of every member needs another one: besides randomizing election timeouts, it distinguishes the reads that this process forwards from those of the previous process.
     pub seed: u64,
-    /// Bounds.
+    /// The limits on memory and message sizes.
     pub limits: Limits,
 }
 
@@ -55,11 +52,9 @@ pub struct Limits {
     pub catch_up_bytes: usize,
     /// Reads that wait for a read index, by number.
     pub reads: usize,
-    /// Learners that a configuration may have after a change. The leader checks this before the change enters its log,
-    /// and nobody checks it when the change is applied: members with other settings must not come to other
-    /// configurations.
+    /// The most learners that a configuration may have after a change. The leader checks this before the change enters its log. No member checks it when the change is applied, since members with different limits must still reach the same configuration.
     pub learners: usize,
-    /// A snapshot of which nothing is heard for this many ticks counts as lost, and is sent again.
+    /// A snapshot without a report or an acknowledgement for this many ticks counts as lost, and is sent again.
     pub snapshot_ticks: u64,
 }
 

@@ -23,7 +23,7 @@ pub enum Error {
     },
     /// An entry has a lower term than the one before it.
     TermsFall {
-        /// Where.
+        /// The index of that entry.
         index: Index,
     },
     /// The log ends before the last entry that is known to be committed or applied: the disk was lost or rolled back.

@@ -1,9 +1,6 @@
 //! Detects logs that differ although their terms match.
 //!
-//! Raft takes two entries with the same index and term for equal. That fails if a term had two leaders, which happens
-//! when a member whose disk was rolled back votes in it a second time. So a member can keep a [`History`]: for each recent
-//! term, the index at which it begins and a digest of its first entry with data. In a correct cluster these are the same
-//! in all logs that have them.
+//! Raft assumes that two entries with the same index and term are equal. That fails if a term had two leaders, which happens when a member whose disk was rolled back votes in it a second time. So a member can keep a [`History`]: for each recent term, the index at which it begins and a digest of its first entry with data. In a correct cluster these are the same in all logs that have them.
 //!
 //! The leader appends its history to the context of its heartbeats, until the follower has echoed the current version.
 //! A follower whose own history contradicts it stops: see [`crate::Recovery::Diverged`]. etcd echoes
@@ -12,13 +9,13 @@
 use crate::types::{Entry, Index, Term};
 use std::collections::VecDeque;
 
-/// The number of terms that are kept. They fit into a context, which has 1024 bytes at most.
+/// The number of terms that are kept. This many fit into a heartbeat's context, which has at most 1024 bytes.
 const MAX_RUNS: usize = 30;
 
 /// A summary of the last terms of a log: see [`crate::Raft::compare_logs`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
-    /// Oldest first. The first one may have begun earlier than it says, so it is not sent.
+    /// One run per term, oldest first. The first run may have begun before its recorded index, so it is not sent.
     runs: VecDeque<Run>,
     last: Index,
     /// Grows with each change of `runs`.
@@ -32,14 +29,14 @@ pub(crate) struct Terms {
     pub(crate) runs: Vec<Run>,
 }
 
-/// The entries of one term.
+/// A summary of the entries of one term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Run {
     pub(crate) term: Term,
     pub(crate) first: Index,
-    /// The number of entries without data at its start.
+    /// The number of entries without data at the start of the term.
     pub(crate) empty: u64,
-    /// The digest of the entry after those, or zero if the run has none.
+    /// The digest of the term's first entry with data, or zero if it has none.
     pub(crate) digest: u64,
 }
 
@@ -90,7 +87,7 @@ impl History {
     pub(crate) fn end_at(&mut self, index: Index, term: Term) {
         self.truncate(index.next());
         let has_entry = self.last == index && self.runs.back().is_some_and(|run| run.term == term);
-        // Each of the first members of a cluster writes the first entries itself, so these need not be equal.
+        // At index 0 nothing is recorded: each initial member writes the first entries itself, so they need not be equal.
         if !has_entry && index > Index(0) {
             self.restore(index, term);
         }
@@ -141,7 +138,7 @@ fn digest(data: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::Beat;
+    use crate::codec::HeartbeatContext;
     use crate::rng::Rng;
     use crate::types::EntryKind;
 
@@ -223,7 +220,7 @@ mod tests {
     fn the_longest_history_fits_into_a_heartbeat() {
         let log: Vec<Entry> = (1..100).map(|index| entry(index, index as u64, b"x")).collect();
         let history = history(&log);
-        let response = Beat::Round { number: 7, terms: history.terms(0), synced: Some(Index(1)) };
+        let response = HeartbeatContext::Round { number: 7, terms: history.terms(0), synced: Some(Index(1)) };
         assert!((900..=1024).contains(&response.encode().len()));
         assert_eq!(history.terms(history.version), None);
     }

@@ -23,8 +23,7 @@
 //! # Ok::<(), raft::Error>(())
 //! ```
 //!
-//! Begin with [`guide`], which leads from here over a disk of 40 lines and a restart to a map on three machines, and test
-//! your own program with [`testing`]. The crate `cairn-raft-io` has a file for the log and TCP for the messages.
+//! Begin with [`guide`], which continues this example with a disk of 40 lines, a restart, and a map on three machines. Test your own program with [`testing`]. The crate `cairn-raft-io` has a file for the log and TCP for the messages.
 //!
 //! # The problem
 //!
@@ -41,7 +40,7 @@
 //!
 //! # A value that the caller drives
 //!
-//! | the caller says | with |
+//! | the caller reports | with |
 //! |---|---|
 //! | a message has arrived, time has passed | [`Raft::step`], [`Raft::tick`] |
 //! | a client wants something | [`Raft::propose`], [`Raft::read_index`] |
@@ -53,8 +52,7 @@
 //!
 //! # Writes that overlap
 //!
-//! A disk is slow, so only what depends on a write waits for it. Each [`Persist`] has a number, several may be under way,
-//! and [`Raft::persisted`] tells which are durable.
+//! A disk is slow, so only what depends on a write waits for it. Each [`Persist`] has a number, several may be under way, and [`Raft::persisted`] reports which are durable.
 //!
 //! | what | waits until |
 //! |---|---|
@@ -64,8 +62,7 @@
 //! | the leader counting itself | its own write is durable: a lone voter commits only durable entries |
 //! | applying an entry | it is committed, and durable here |
 //!
-//! Raft itself keeps back what has to wait. Entries of a durable write count as durable unless they were replaced
-//! meanwhile.
+//! Raft itself holds back the messages that have to wait; its code calls them *promises*. Entries of a durable write count as durable unless they were replaced meanwhile.
 //!
 //! Three members; 1 leads term 2. `x` is durable, `o` is on its way to the disk:
 //!
@@ -86,11 +83,13 @@
 //!
 //! # What is left out
 //!
-//! Reads by the leader's clock alone, without asking a quorum (leases). They are right only if no clock and no process
-//! stands still for longer than assumed, if members that restart refuse to vote for an election timeout, and if no
-//! leadership was transferred in this term. All reads that wait at a moment share one round of heartbeats instead.
+//! Lease reads, which rely on the leader's clock instead of a quorum. They are right only if no clock and no process stands still for longer than assumed, if members that restart refuse to vote for an election timeout, and if no leadership was transferred in this term. Instead, all waiting reads share one round of heartbeats, a *read round*.
 //!
 //! Commands: entries are bytes, except for configuration changes, which [`membership`] decodes.
+//!
+//! # Reading the source
+//!
+//! A section number such as §5.3 refers to the Raft paper, and "thesis" to Diego Ongaro's dissertation. `planted::is` enables a deliberate bug, in test builds only.
 
 mod bootstrap;
 pub mod codec;

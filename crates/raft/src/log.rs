@@ -1,4 +1,4 @@
-//! The end of the log, in memory.
+//! The end of the log, in memory, and which parts of it are written, committed and applied.
 //!
 //! ```text
 //!   begin        applied      handed     commit
@@ -8,9 +8,9 @@
 //!                          stable ^              ^ issued
 //! ```
 //!
-//! What must hold, and is asserted at every [`Log::check`]:
-//! `applied <= handed <= min(commit, stable)`, `commit <= last`, `stable <= issued <= last`, and,
-//! unless a snapshot waits to be installed, `begin <= applied`.
+//! Entries up to `handed` were returned to the state machine. Entries up to `issued` were returned to be written, and those up to `stable` are durable.
+//!
+//! These invariants are asserted at every [`Log::check`]: `applied <= handed <= min(commit, stable)`, `commit <= last`, `stable <= issued <= last`, and, unless a snapshot waits to be installed, `begin <= applied`.
 //!
 //! Writes are numbered, and become durable in order. `upto` of a write is the last entry that is durable with it. If
 //! entries are replaced, `upto` of every write under way falls to the entry before them. So a write that ends after its
@@ -34,11 +34,11 @@ pub(crate) struct CatchUp {
 enum Install {
     #[default]
     Idle,
-    /// Its record is being written.
+    /// The snapshot's record is being written.
     Writing(Snapshot),
     /// The record is durable.
     Written(Snapshot),
-    /// The state machine is installing it.
+    /// The state machine is installing the snapshot with this index.
     Handed(Index),
 }
 
@@ -56,9 +56,9 @@ struct Write {
 /// What is on the disk, and what is being written.
 #[derive(Debug)]
 pub(crate) struct Writes {
-    /// Durable up to here.
+    /// The log is durable up to this index.
     stable: Index,
-    /// Written, or being written, up to here.
+    /// The log is written, or being written, up to this index.
     issued: Index,
     pending: VecDeque<Write>,
     next: PersistId,
@@ -76,7 +76,7 @@ impl Writes {
         self.pending.iter().rfind(|write| write.must_sync).map(|write| write.id)
     }
 
-    /// Entries after `upto` no longer count as durable, nor will they when a write under way is.
+    /// Makes entries after `upto` no longer count as durable, now or when a pending write completes.
     fn limit(&mut self, upto: Index) {
         self.stable = self.stable.min(upto);
         self.issued = self.issued.min(upto);
@@ -292,8 +292,7 @@ impl Log {
         self.entries.push_back(entry);
     }
 
-    /// Takes a leader's entries. Does nothing unless `prev` matches. Otherwise the log then equals the leader's up to
-    /// the last of these entries, whose index is returned.
+    /// Appends a leader's entries. Does nothing unless `prev` matches. Otherwise the log then equals the leader's up to the last of these entries, whose index is returned.
     ///
     /// Entries that match are kept, and so are those after them: the message may be old, and others may have overtaken
     /// it (§5.3).
@@ -413,7 +412,7 @@ impl Log {
         self.conf_changes.len() > 1 && self.conf_changes.back().is_some_and(|last| self.matches(*last, term))
     }
 
-    /// The next write: what is new since the last one. `must`: write the commit index even if nothing else is new.
+    /// Returns the next write, with all that is new since the last one. With `must`, a new commit index is written even if nothing else is new.
     pub(crate) fn write(&mut self, hard_state: HardState, must: bool) -> Option<Persist> {
         let issued = self.writes.pending.back().map_or(self.writes.durable, |write| write.hard_state);
         assert!(hard_state.may_follow(&issued), "{hard_state:?} is written after {issued:?}");
@@ -450,13 +449,13 @@ impl Log {
         Some(Persist { id, hard_state, entries, snapshot, must_sync })
     }
 
-    /// Notes that all writes up to and including `id` are durable; true if that is new.
+    /// Records that all writes up to and including `id` are durable. Returns true if that is new.
     pub(crate) fn written(&mut self, id: PersistId) -> bool {
         assert!(id < self.writes.next, "write {} was never issued, {} is next", id.0, self.writes.next.0);
-        let mut news = false;
+        let mut is_new = false;
         while self.writes.pending.front().is_some_and(|write| write.id <= id) {
             let Some(write) = self.writes.pending.pop_front() else { break };
-            news = true;
+            is_new = true;
             self.writes.durable = write.hard_state;
             self.writes.stable = self.writes.stable.max(write.upto);
             if let Install::Writing(snapshot) = &self.install
@@ -466,7 +465,7 @@ impl Log {
                 self.install = Install::Written(snapshot);
             }
         }
-        news
+        is_new
     }
 
     /// The snapshot that the state machine must install now.
@@ -509,7 +508,7 @@ impl Log {
         self.conf_changes.iter().take_while(|change| **change <= index).count()
     }
 
-    /// Notes that the state machine has applied the log up to `index`.
+    /// Records that the state machine has applied the log up to `index`.
     pub(crate) fn applied_to(&mut self, index: Index) {
         assert!(
             index <= self.handed,

@@ -13,8 +13,7 @@ use std::sync::Arc;
 impl Raft {
     /// Starts a member, for the first time or again, with what is on its disk.
     ///
-    /// `founders` are the first members of the cluster. Give all members the same list at each start, also those that
-    /// join later: a member that is not in it waits until it is added. The list counts only while the disk is empty.
+    /// `initial_members` are the initial members of the cluster. Give all members the same list at each start, also those that join later: a member that is not in it waits until it is added. The list counts only while the disk is empty.
     ///
     /// The state machine starts empty. If there is a snapshot, the first [`Raft::ready`] returns it in
     /// [`Ready::install`](crate::Ready::install), and the entries behind it are applied again. A state machine with a disk of its own starts
@@ -22,19 +21,19 @@ impl Raft {
     ///
     /// # Errors
     /// If `config` or `stored` contradicts itself.
-    pub fn start(config: Config, founders: &[NodeId], stored: Stored) -> Result<Raft, Error> {
+    pub fn start(config: Config, initial_members: &[NodeId], stored: Stored) -> Result<Raft, Error> {
         let mut stored = stored;
-        let is_founder = stored.is_empty() && founders.contains(&config.id);
-        if is_founder {
-            let voters = ConfState { voters: founders.to_vec(), ..ConfState::default() }.normalized()?.voters;
-            let founders: Vec<_> = voters.into_iter().map(|id| (id, Arc::default())).collect();
-            (stored.hard_state, stored.entries) = bootstrap(&founders);
+        let is_initial_member = stored.is_empty() && initial_members.contains(&config.id);
+        if is_initial_member {
+            let voters = ConfState { voters: initial_members.to_vec(), ..ConfState::default() }.normalized()?.voters;
+            let initial_members: Vec<_> = voters.into_iter().map(|id| (id, Arc::default())).collect();
+            (stored.hard_state, stored.entries) = bootstrap(&initial_members);
         }
         let snapshot = stored.snapshot.clone();
         let meta = snapshot.as_ref().map(|snapshot| snapshot.meta.clone()).unwrap_or_default();
         let mut raft = Raft::new(config, stored.restore_at(meta.index, meta.conf_state))?;
         raft.state.started = true;
-        if is_founder {
+        if is_initial_member {
             // The first write has the first entries, so that no program can forget them.
             raft.state.log.write_first_entries();
         }
@@ -52,7 +51,7 @@ impl Raft {
     pub fn apply(&mut self, committed: Vec<Entry>, mut machine: impl FnMut(&Entry)) {
         for entry in committed {
             if entry.is_conf_change() {
-                // What cannot be decoded, or does not fit, changes nothing on any member.
+                // A change that cannot be decoded, or is invalid, has no effect on any member.
                 let change = ConfChangeV2::decode(entry.kind, &entry.data).unwrap_or_else(|_| nothing());
                 let _ = self.apply_conf_change(&change);
             } else if !entry.data.is_empty() {
@@ -62,7 +61,7 @@ impl Raft {
         }
     }
 
-    /// A snapshot of the state machine, which has applied exactly what raft was told. `data` is its state.
+    /// Makes a snapshot at the applied index. `data` is the state of the state machine, which must have applied exactly the entries that were reported to Raft.
     ///
     /// # Panics
     /// While a snapshot of [`Ready::install`](crate::Ready::install) is not reported as applied.
@@ -74,8 +73,7 @@ impl Raft {
         Snapshot { meta, data: data.as_ref().into() }
     }
 
-    /// Tells that the state machine has applied the log up to `index`. Configuration changes up to there must have been
-    /// given to [`Raft::apply_conf_change`] before. A snapshot is reported before any entry after it is applied.
+    /// Reports that the state machine has applied the log up to `index`. Configuration changes up to there must have been given to [`Raft::apply_conf_change`] before. A snapshot is reported before any entry after it is applied.
     ///
     /// # Panics
     /// If [`Ready`](crate::Ready) has not had this entry yet, or if configuration changes were not given to

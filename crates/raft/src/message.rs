@@ -15,10 +15,9 @@ pub type Context = Arc<[u8]>;
 pub struct Message {
     /// The receiver.
     pub to: NodeId,
-    /// The sender. Of [`Body::TransferLeader`]: the member that is to lead.
+    /// The sender. For [`Body::TransferLeader`], the member that is to lead.
     pub from: NodeId,
-    /// The sender's term. Of a pre-vote and its grant: the term of the election in question. Zero for [`Body::Propose`]
-    /// and [`Body::ReadIndex`], which are valid in any term.
+    /// The sender's term. For a pre-vote and its grant, the term of the proposed election. Zero for [`Body::Propose`] and [`Body::ReadIndex`], which are valid in any term.
     pub term: Term,
     /// The type of the message, and its content.
     pub body: Body,
@@ -45,7 +44,7 @@ pub enum Body {
     },
     /// `MsgAppResp`: the follower acknowledges an append, or rejects it.
     AppendResponse {
-        /// The follower's log equals the leader's up to here. Of a rejection: the `prev_index` that did not match.
+        /// The follower's log equals the leader's up to this index. In a rejection, the `prev_index` that did not match.
         index: Index,
         /// raftpb `reject`, with `rejectHint` and `logTerm`.
         reject: Option<Rejection>,
@@ -74,7 +73,7 @@ pub enum Body {
     },
     /// `MsgTransferLeader`: asks the leader to transfer its leadership to the message's `from`.
     TransferLeader,
-    /// `MsgTimeoutNow`: the leader tells its successor to campaign at once.
+    /// `MsgTimeoutNow`: the leader instructs its successor to campaign at once.
     TimeoutNow,
     /// `MsgReadIndex`: a follower asks the leader for a read index.
     ReadIndex {
@@ -93,7 +92,7 @@ pub enum Body {
 /// Why an append was rejected. The leader uses it to skip whole terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rejection {
-    /// The last index at which both logs may be equal, as far as the follower can tell.
+    /// The last index at which both logs may be equal, as far as the follower knows.
     pub hint: Index,
     /// The follower's term at that index; zero if it has none.
     pub hint_term: Term,
@@ -106,16 +105,13 @@ pub struct VoteRequest {
     pub last_index: Index,
     /// raftpb `logTerm`.
     pub last_term: Term,
-    /// raftpb `context` = `CampaignTransfer`: the leader asked for this election, so members vote although they have
-    /// heard it lately.
+    /// raftpb `context` = `CampaignTransfer`: the leader has requested this election, so members vote although they have had contact to it lately.
     pub transfer: bool,
 }
 
 /// The content of a (pre-)vote response.
 ///
-/// A refusal contains the commit index, which etcd neither sends nor reads. Without it two members of a changing
-/// cluster could wait for each other for ever: one may campaign, as far as it knows, but its log is too short; the
-/// other one has the log, and knows that it must not lead any more.
+/// A refusal contains the commit index, which etcd neither sends nor reads. Without it, two members could wait for each other forever during a membership change: one believes that it may campaign, but its log is too short; the other has the full log, but knows that it must not lead any more.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VoteReply {
     /// Whether the vote is, or would be, refused.
@@ -148,7 +144,7 @@ impl Body {
     }
 
     /// True for responses, which a member sends only to members that have sent it a request.
-    pub(crate) fn is_answer(&self) -> bool {
+    pub(crate) fn is_response(&self) -> bool {
         matches!(
             self,
             Body::AppendResponse { .. }

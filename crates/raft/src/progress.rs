@@ -25,7 +25,7 @@ pub(crate) enum Flow {
     /// One append at a time: a response or a heartbeat's response allows the next.
     Probe {
         waiting: bool,
-        /// An append for this place was sent, and may still be on its way.
+        /// An append at this position was sent, and may still be on its way.
         sent: bool,
         search: Option<Search>,
     },
@@ -35,7 +35,7 @@ pub(crate) enum Flow {
         /// Entries that were sent seem to be lost: an empty append finds out.
         check_lost: bool,
     },
-    /// None: a snapshot is being made or sent.
+    /// No appends are sent while a snapshot is being made or sent.
     Snapshot {
         /// The snapshot's index; `None` while it is being made.
         sent: Option<Index>,
@@ -44,12 +44,12 @@ pub(crate) enum Flow {
     },
 }
 
-/// The search on disk for the last entry before `next` that can match. It goes back in steps that double, and then bisects.
+/// The search on disk for the last entry before `next` that can match the follower's log. It goes back in steps that double, and then bisects.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Search {
     /// The follower has no higher term before `next`.
     term: Term,
-    /// This entry has no higher term, or the disk has dropped it.
+    /// The lower bound: this entry's term is at most `term`, or the disk has dropped the entry.
     low: Index,
     step: u64,
 }
@@ -57,7 +57,7 @@ pub(crate) struct Search {
 /// Appends that are not acknowledged.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Window {
-    /// The last entry and the bytes of each.
+    /// The index and term of the last entry of each append, and its bytes.
     sent: VecDeque<(Index, Term, usize)>,
     bytes: usize,
 }
@@ -103,18 +103,18 @@ pub(crate) struct Progress {
     /// The commit index last sent.
     pub(crate) commit_sent: Index,
     pub(crate) announced: Announced,
-    /// True if the member was heard since the last check of the quorum.
+    /// True if the member has responded since the last check of the quorum.
     pub(crate) active: bool,
-    /// Ticks since its last response.
+    /// Ticks since the member's last response.
     pub(crate) silent: u64,
     pub(crate) latency: Latency,
     /// The newest read round in a response.
     pub(crate) round: u64,
-    /// The version of the leader's [`crate::History`] that it has echoed last.
+    /// The version of the leader's [`crate::History`] that the member has echoed last.
     pub(crate) compared: u64,
     /// The entries after this one are being read from the disk.
     pub(crate) reading: Option<Index>,
-    /// A loss was suspected in this heartbeat interval. Reads cause any number of further heartbeats.
+    /// True if a loss was already suspected in this heartbeat interval. This limits the checks to one per interval, since reads cause any number of further heartbeats.
     pub(crate) suspected: bool,
 }
 
@@ -138,40 +138,38 @@ impl Progress {
         }
     }
 
-    /// Takes the acknowledgement of the log up to `index`. True if it is new.
+    /// Handles the acknowledgement of the log up to `index`. Returns true if it is new.
     pub(crate) fn acknowledge(&mut self, index: Index, log_begin: Index) -> bool {
-        let news = index > self.matched;
-        if news {
+        let is_new = index > self.matched;
+        if is_new {
             self.matched = index;
             self.next = self.next.max(index.next());
         }
         match &mut self.flow {
-            // `index` need not be new: a member that has everything answers a probe like this. But one that was asked for
-            // something else acknowledges nothing: it may have answered a message of an earlier term, to tell its own.
-            Flow::Probe { .. } if news || index == self.matched && self.next == index.next() => {
+            // `index` need not be new: a member that already has everything responds to a probe with its old index. But the response must be for the probed position. Any other may be the reply to a message of an earlier term, which only reports the member's term.
+            Flow::Probe { .. } if is_new || index == self.matched && self.next == index.next() => {
                 self.replicate();
                 true
             }
             // The log in memory has all that follows, whatever the snapshot's index is.
-            Flow::Snapshot { .. } if news && self.matched >= log_begin => {
+            Flow::Snapshot { .. } if is_new && self.matched >= log_begin => {
                 self.replicate();
                 true
             }
             // The snapshot arrived, but the log in memory begins later by now: another one is needed.
-            Flow::Snapshot { sent: Some(sent), .. } if news && self.matched >= *sent => {
+            Flow::Snapshot { sent: Some(sent), .. } if is_new && self.matched >= *sent => {
                 self.probe();
                 true
             }
             Flow::Replicate { window, .. } => {
                 window.free_to(index);
-                news
+                is_new
             }
-            _ => news,
+            _ => is_new,
         }
     }
 
-    /// Takes the rejection of an append after `prev`; `hint` may match, unless its term is above `term`, which is 0 if
-    /// unknown. False if the rejection is old.
+    /// Handles the rejection of an append after `prev`. `hint` may match, unless its term is above `term`, which is 0 if unknown. Returns false if the rejection is outdated.
     pub(crate) fn reject(&mut self, prev: Index, hint: Index, term: Term) -> bool {
         match self.flow {
             Flow::Replicate { .. } if prev > self.matched => {
@@ -199,7 +197,7 @@ impl Progress {
         Index(high.0 - search.step.min((high.0 - search.low.0) / 2))
     }
 
-    /// Takes the term at [`Progress::next_read`], if the disk has it. True if the next append follows that entry.
+    /// Narrows the search with the term at [`Progress::next_read`], if the disk has it. Returns true if the next append follows that entry.
     pub(crate) fn narrow(&mut self, term: Option<Term>) -> bool {
         let index = self.next_read();
         if let Flow::Probe { search: Some(search), .. } = &mut self.flow {
@@ -243,7 +241,7 @@ impl Progress {
         self.flow = Flow::Snapshot { sent: None, ticks: 0 };
     }
 
-    /// The sender of a snapshot at `index` says that it arrived. The append after the next heartbeat will show.
+    /// The host has reported that the snapshot at `index` arrived. The append after the next heartbeat verifies that.
     pub(crate) fn snapshot_arrived(&mut self, index: Index) {
         self.next = self.matched.max(index).next();
         self.flow = Flow::Probe { waiting: true, sent: false, search: None };
@@ -255,7 +253,7 @@ impl Progress {
         self.flow = Flow::Probe { waiting: true, sent: false, search: None };
     }
 
-    /// Makes the append after `next - 1`, and notes that it is sent. A repeated probe leaves the entries out.
+    /// Makes the append after `next - 1`, and records that it is sent. A repeated probe leaves the entries out.
     pub(crate) fn append(&mut self, prev_term: Term, mut entries: Vec<Entry>, commit: Index) -> Body {
         let prev_index = self.next.prev();
         self.commit_sent = commit;
@@ -284,7 +282,7 @@ impl Progress {
         window.sent.back().map(|(_, term, _)| *term)
     }
 
-    /// True if more than a check may be sent now: entries, a probe or a snapshot.
+    /// True if entries, a probe or a snapshot may be sent now. Otherwise only an empty append may.
     pub(crate) fn has_room(&self, limit: WindowLimit) -> bool {
         match &self.flow {
             Flow::Probe { waiting, .. } => !waiting,
@@ -307,7 +305,7 @@ impl Progress {
         }
     }
 
-    /// A heartbeat was answered, so messages arrive again.
+    /// The member has responded to a heartbeat, so messages arrive again. If it still lacks entries, an append follows.
     pub(crate) fn heartbeat_echoed(&mut self, last: Index) {
         self.active = true;
         match &mut self.flow {

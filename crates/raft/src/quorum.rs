@@ -16,7 +16,7 @@ pub enum Verdict {
     Pending,
 }
 
-/// The size of a majority of so many voters.
+/// The size of a majority of this many voters.
 pub fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
@@ -49,7 +49,7 @@ pub fn reached_jointly(sides: [&[NodeId]; 2], by: impl Fn(NodeId) -> u64) -> u64
     reached(sides[0], &by).min(reached(sides[1], &by))
 }
 
-/// How `voters` decide, where `vote` is `None` for those who have not answered.
+/// The result of a vote among `voters`. `vote` returns `None` for a voter that has not responded.
 pub fn verdict(voters: &[NodeId], vote: impl Fn(NodeId) -> Option<bool>) -> Verdict {
     let (mut yes, mut no) = (0, 0);
     for voter in voters {

@@ -62,7 +62,7 @@ impl Raft {
         }
         let membership = snapshot.conf_state.normalized()?;
         let mut rng = Rng::new(config.seed ^ config.id.0.rotate_left(32));
-        // A process with the seed of the one before it has at least written something since.
+        // The incarnation must differ from the previous process's. Even with the same seed, that process has usually changed one of these numbers.
         let place = [hard_state.term.0, hard_state.commit.0, last.0, last_term.0, applied.0];
         let incarnation = place.iter().fold(rng.next(), |sum, number| Rng::new(sum ^ number).next());
         let keep = CatchUp { entries: config.limits.catch_up_entries, bytes: config.limits.catch_up_bytes };
@@ -107,7 +107,7 @@ impl Raft {
         Ok(Raft { role: Role::Follower(Follower::default()), state })
     }
 
-    /// Tells that a tick of time has passed.
+    /// Reports that a tick of time has passed.
     pub fn tick(&mut self) {
         if self.state.log.writes.durable().commit < self.state.log.commit() {
             self.state.write_commit = true;
@@ -127,8 +127,7 @@ impl Raft {
         }
     }
 
-    /// Takes a message of another member. Messages that have no meaning here are ignored. Messages that no correct
-    /// member sends are dropped, and named in [`Ready::refused`].
+    /// Handles a message of another member. Messages that have no meaning here are ignored. Messages that no correct member sends are dropped, and named in [`Ready::refused`].
     ///
     /// Messages may be lost and delayed, and overtake each other. They may also arrive twice, with one exception: a
     /// proposal that a follower forwards ([`Body::Propose`]) is appended as often as it arrives. So do not send a message
@@ -165,7 +164,7 @@ impl Raft {
             return;
         }
         if self.state.conflicts_with_committed(&message) {
-            // Only a member can make this one give up.
+            // Only a leader that is a member is disputed, since a dispute can stop this member for good.
             match self.state.membership.contains(message.from) {
                 true => self.role.dispute(&mut self.state, message.from, message.term),
                 false => self.state.out.refused.push((message.from, Refusal::UnknownSender)),
@@ -175,19 +174,18 @@ impl Raft {
         if self.role.step_recovering(&mut self.state, &message) {
             return;
         }
-        if let Body::VoteResponse(answer) | Body::PreVoteResponse(answer) = &message.body
+        if let Body::VoteResponse(reply) | Body::PreVoteResponse(reply) = &message.body
             && !matches!(self.role, Role::Leader(_))
-            && self.state.log.matches(answer.commit, answer.commit_term)
+            && self.state.log.matches(reply.commit, reply.commit_term)
         {
-            // This holds in any term, and may be what this member needs to win. A leader learns only by counting what
-            // is committed.
-            self.state.log.commit_to(answer.commit);
+            // A refusal's commit index is valid in any term, and may be what this member needs to win. A leader ignores it: it commits only by counting acknowledgements.
+            self.state.log.commit_to(reply.commit);
         }
         if message.term > self.state.term && !self.role.enter_term(&mut self.state, &message) {
             return;
         }
         if message.term < self.state.term {
-            return self.role.answer_older_term(&mut self.state, &message);
+            return self.role.respond_to_older_term(&mut self.state, &message);
         }
         match (message.body, &mut self.role) {
             (Body::Vote(request), _) => {
@@ -196,18 +194,17 @@ impl Raft {
             (Body::PreVote(request), _) => {
                 self.role.step_vote(&mut self.state, message.from, message.term, request, true)
             }
-            // A follower forwards the requests of its own caller, and not those of other members: two members that take
-            // each other for the leader would forward them for ever.
+            // A follower forwards the transfer requests of its own caller, and not those of other members: two members that each believe the other to lead would forward them forever.
             (Body::TransferLeader, Role::Leader(leader)) => {
                 leader.start_transfer(&mut self.state, message.from)
             }
             (Body::TransferLeader, _) => {}
-            (Body::PreVoteResponse(answer), Role::Candidate(_)) => {
+            (Body::PreVoteResponse(reply), Role::Candidate(_)) => {
                 self.role.step_vote_response(
                     &mut self.state,
                     message.from,
                     message.term,
-                    answer.reject,
+                    reply.reject,
                     true,
                 );
             }
@@ -247,8 +244,7 @@ impl Raft {
         }
     }
 
-    /// Tells whether this member forwards proposals to the leader, which it does at first. If not, it drops them with
-    /// [`DropReason::OtherTerm`] while it follows, and the caller may send them to the member that [`Raft::leader`] names.
+    /// Sets whether this member forwards proposals to the leader, which is the default. If not, it drops them with [`DropReason::OtherTerm`] while it follows, and the caller may send them to the member that [`Raft::leader`] names.
     pub fn forward_proposals(&mut self, forward: bool) {
         self.state.forwards = forward;
     }
@@ -276,7 +272,7 @@ impl Raft {
     pub fn read_index(&mut self, id: ReadId) {
         self.state.dirty = true;
         let taken = match &mut self.role {
-            Role::Leader(leader) => leader.reads.ask(crate::read::Asker::Own(id)).is_ok(),
+            Role::Leader(leader) => leader.reads.add(crate::read::Requester::Own(id)).is_ok(),
             Role::Follower(follower) => follower.forward_read(&mut self.state, id),
             _ => false,
         };
@@ -313,8 +309,7 @@ impl Raft {
         }
     }
 
-    /// Tells that all writes up to and including `id` are durable: votes and acknowledgements that depend on them are
-    /// in the next [`Ready::messages`].
+    /// Reports that all writes up to and including `id` are durable: votes and acknowledgements that depend on them are in the next [`Ready::messages`].
     ///
     /// # Panics
     /// If there was no such write.
@@ -336,7 +331,7 @@ impl Raft {
         }
     }
 
-    /// Tells that messages to `id` seem to be lost.
+    /// Reports that messages to `id` seem to be lost.
     pub fn report_unreachable(&mut self, id: NodeId) {
         self.state.dirty = true;
         if let Role::Leader(leader) = &mut self.role {
@@ -344,10 +339,7 @@ impl Raft {
         }
     }
 
-    /// Tells that the process of member `id` has ended. If that member leads, the voters that are left campaign without
-    /// waiting for an election timeout, preferred leaders first, then by id, two ticks apart, so that votes do not split. This
-    /// is a hint: if it is wrong, the leader's next message is accepted as always, and members that still hear the
-    /// leader do not vote.
+    /// Reports that the process of member `id` has exited. If that member leads, the remaining voters campaign without waiting for an election timeout: preferred leaders first, then by ID, two ticks apart, so that votes do not split. This is a hint: if it is wrong, the leader's next message is accepted as always, and members that still have contact to the leader do not vote.
     pub fn leader_gone(&mut self, id: NodeId) {
         let Role::Follower(Follower { leader: Some(leader), .. }) = &self.role else { return };
         if *leader != id {
@@ -357,8 +349,7 @@ impl Raft {
         self.role.schedule_campaign(&mut self.state, id);
     }
 
-    /// Takes the entries that [`Ready::log_reads`] asked for: those after `after`, whose term is `after_term`. None if
-    /// the log on disk no longer has them: then the member gets a snapshot.
+    /// Provides the entries that [`Ready::log_reads`] requested: those after `after`, whose term is `after_term`. Pass no entries if the log on disk no longer has them: then the member gets a snapshot.
     ///
     /// # Panics
     /// If the entries do not follow `after` one by one.
@@ -369,8 +360,7 @@ impl Raft {
         }
     }
 
-    /// Takes the snapshot for `to` that [`Ready::snapshots_wanted`] asked for. It must be one of this member's state
-    /// machine, as [`Raft::snapshot`] makes it.
+    /// Provides the snapshot for `to` that [`Ready::snapshots_wanted`] requested. It must be one of this member's state machine, as [`Raft::snapshot`] makes it.
     ///
     /// # Panics
     /// If its index is not committed, or has another term in this member's log.
@@ -384,7 +374,7 @@ impl Raft {
         }
     }
 
-    /// Tells whether the snapshot for `id` arrived, or could not be made or sent.
+    /// Reports whether the snapshot for `id` arrived, or could not be made or sent.
     pub fn report_snapshot(&mut self, id: NodeId, arrived: bool) {
         self.state.dirty = true;
         if let Role::Leader(leader) = &mut self.role {
@@ -392,8 +382,7 @@ impl Raft {
         }
     }
 
-    /// Tells that this process has not run for an election timeout or more. Its knowledge of the leader is out of date,
-    /// and the ticks that it missed mean nothing.
+    /// Reports that this process has not run for an election timeout or more. Its knowledge of the leader is out of date, and the ticks that it missed mean nothing.
     pub fn stalled(&mut self) {
         self.state.dirty = true;
         self.state.election_elapsed = 0;

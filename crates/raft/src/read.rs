@@ -1,10 +1,6 @@
 //! Reads that wait for a read index.
 //!
-//! A leader may answer a read with its commit index once it knows that no other leader could have committed anything
-//! before the read arrived: a quorum must answer a heartbeat that was sent after it (thesis §6.4). All reads that wait
-//! at a moment share one such round. Rounds are numbered, and numbers are never used again, so a late response confirms
-//! the rounds up to its own and none after it. Rounds overlap, so no read waits for the round of another. Every
-//! heartbeat repeats the newest round until it is confirmed.
+//! A leader may respond to a read with its commit index once it knows that no other leader could have committed anything before the read arrived: a quorum must respond to a heartbeat that was sent after it (thesis §6.4). All waiting reads share one such round. Rounds are numbered, and numbers are never used again, so a late response confirms the rounds up to its own and none after it. Rounds overlap, so no read waits for the round of another. Every heartbeat repeats the newest round until it is confirmed.
 //!
 //! A new leader does not know the commit index until the first entry of its term is committed. Reads wait for that.
 
@@ -14,7 +10,7 @@ use std::collections::VecDeque;
 
 /// The origin of a read: this member, or another one with its context.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Asker {
+pub(crate) enum Requester {
     Own(ReadId),
     Other(NodeId, Context),
 }
@@ -23,16 +19,17 @@ pub(crate) enum Asker {
 struct Round {
     number: u64,
     index: Index,
-    askers: Vec<Asker>,
+    requesters: Vec<Requester>,
 }
 
 #[derive(Debug)]
 pub(crate) struct ReadQueue {
     /// Reads that wait for the next round.
-    waiting: Vec<Asker>,
+    waiting: Vec<Requester>,
     rounds: VecDeque<Round>,
     /// The number of the newest round.
     newest: u64,
+    /// The number of reads in `waiting` and in `rounds`.
     held: usize,
     limit: usize,
 }
@@ -44,12 +41,12 @@ impl ReadQueue {
     }
 
     /// Adds a read, or returns it if too many wait.
-    pub(crate) fn ask(&mut self, asker: Asker) -> Result<(), Asker> {
+    pub(crate) fn add(&mut self, requester: Requester) -> Result<(), Requester> {
         if self.held >= self.limit {
-            return Err(asker);
+            return Err(requester);
         }
         self.held += 1;
-        self.waiting.push(asker);
+        self.waiting.push(requester);
         Ok(())
     }
 
@@ -61,8 +58,8 @@ impl ReadQueue {
     /// Starts a round, even if no read waits, and returns its number. `index` becomes the read index of those that do.
     pub(crate) fn start_round(&mut self, index: Index) -> u64 {
         self.newest += 1;
-        let askers = std::mem::take(&mut self.waiting);
-        self.rounds.push_back(Round { number: self.newest, index, askers });
+        let requesters = std::mem::take(&mut self.waiting);
+        self.rounds.push_back(Round { number: self.newest, index, requesters });
         self.newest
     }
 
@@ -81,28 +78,27 @@ impl ReadQueue {
         (!self.rounds.is_empty()).then_some(self.newest)
     }
 
-    /// Ends the rounds up to `number`, which a quorum has confirmed, once `commit` covers their index or all that followers had
-    /// committed at their start. With an uncommitted index, an asker could wait for an entry that the next leader lacks.
+    /// Completes the rounds up to `number`, which a quorum has confirmed. A round's index may be above `commit`, since followers can commit announced entries by themselves (`shortcuts.rs`). Such a round waits until `commit` covers its index, unless `none_was_ahead` shows that no follower had committed more at its start. With an uncommitted index, a reader could wait for an entry that the next leader lacks.
     pub(crate) fn confirm(
         &mut self,
         number: u64,
         commit: Index,
         none_was_ahead: impl Fn(u64) -> bool,
-        mut answer: impl FnMut(Asker, Index),
+        mut respond: impl FnMut(Requester, Index),
     ) {
         let is_covered = |round: &Round| round.index <= commit || none_was_ahead(round.number);
         while self.rounds.front().is_some_and(|round| round.number <= number && is_covered(round)) {
             let Some(round) = self.rounds.pop_front() else { break };
-            self.held -= round.askers.len();
-            for asker in round.askers {
-                answer(asker, round.index.min(commit));
+            self.held -= round.requesters.len();
+            for requester in round.requesters {
+                respond(requester, round.index.min(commit));
             }
         }
     }
 
-    /// All reads that are not answered.
-    pub(crate) fn into_askers(self) -> impl Iterator<Item = Asker> {
-        self.rounds.into_iter().flat_map(|round| round.askers).chain(self.waiting)
+    /// All reads that have no response yet.
+    pub(crate) fn into_requesters(self) -> impl Iterator<Item = Requester> {
+        self.rounds.into_iter().flat_map(|round| round.requesters).chain(self.waiting)
     }
 
     pub(crate) fn len(&self) -> usize {

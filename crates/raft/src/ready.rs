@@ -22,19 +22,17 @@ pub struct Ready {
     pub install: Option<Snapshot>,
     /// To be applied, in order, with [`crate::Raft::apply`]. Each entry comes exactly once.
     pub committed: Vec<Entry>,
-    /// Answers to [`crate::Raft::read_index`].
+    /// The results of [`crate::Raft::read_index`].
     pub reads: Vec<ReadOutcome>,
     /// Proposals that were neither appended here nor forwarded to the leader, so they certainly have no effect.
     ///
-    /// No word comes of a proposal that was lost later: on its way to the leader, or with a leader that crashed or was
-    /// replaced. So stop waiting for a proposal after a while, and tell the client that the outcome is unknown.
+    /// A proposal that is lost later is not reported: on its way to the leader, or with a leader that crashed or was replaced. So stop waiting for a proposal after a while, and report to the client that the outcome is unknown.
     pub dropped: Vec<(u64, DropReason)>,
-    /// Reads of the log on disk, for members that need entries which are no longer in memory: answer each with
-    /// [`crate::Raft::provide_log`]. Always empty after [`crate::Raft::start`], where such members get a snapshot.
+    /// Reads of the log on disk, for members that need entries which are no longer in memory: respond to each with [`crate::Raft::provide_log`]. Always empty after [`crate::Raft::start`], where such members get a snapshot.
     pub log_reads: Vec<LogRead>,
-    /// Members that need a snapshot: answer each with [`crate::Raft::provide_snapshot`].
+    /// Members that need a snapshot: respond to each with [`crate::Raft::provide_snapshot`].
     pub snapshots_wanted: Vec<NodeId>,
-    /// Messages that were dropped, by sender. [`Refusal`] tells for each reason whether there is something to do.
+    /// Messages that were dropped, by sender. [`Refusal`] explains for each reason whether there is something to do.
     pub refused: Vec<(NodeId, Refusal)>,
     /// The leader, role and term, if one of them changed since the last `Ready` that had them.
     pub soft_state: Option<SoftState>,
@@ -61,24 +59,23 @@ pub struct Persist {
 
 /// A part of the log on disk that another member needs.
 ///
-/// All entries in it are committed and durable here, so they never change, and a late answer is still right. Entries
-/// beyond `upto` may change: the answer must not contain them.
+/// All entries in it are committed and durable here, so they never change, and a late response is still right. Entries beyond `upto` may change: the response must not contain them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogRead {
-    /// The member that needs them. Each member has at most one such read at a time.
+    /// The member that needs the entries. Each member has at most one such read at a time.
     pub to: NodeId,
     /// The entries after this one are needed, and the term of this one.
     pub after: Index,
-    /// The last entry that may be in the answer.
+    /// The last entry that may be in the response.
     pub upto: Index,
-    /// The size of the answer, as counted by [`Entry::size`]; at least one entry.
+    /// The most bytes in the response, as counted by [`Entry::size`]. It has at least one entry in any case.
     pub bytes: usize,
 }
 
 /// A command to be appended to the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// The caller's id for it, which [`Ready::dropped`] returns.
+    /// The caller's ID for the proposal, which [`Ready::dropped`] returns.
     pub id: u64,
     /// What `data` means.
     pub kind: EntryKind,
@@ -124,19 +121,19 @@ pub enum DropReason {
     OtherTerm,
 }
 
-/// The answer to one read.
+/// The result of one read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadOutcome {
     /// Reads are linearizable once this index is applied.
     Ready {
-        /// Which question.
+        /// The ID that was given to [`crate::Raft::read_index`].
         id: ReadId,
-        /// What must be applied.
+        /// The index up to which the log must be applied.
         index: Index,
     },
-    /// No leader answered: ask again.
+    /// No leader has responded: retry the read.
     Dropped {
-        /// Which question.
+        /// The ID that was given to [`crate::Raft::read_index`].
         id: ReadId,
     },
 }

@@ -12,19 +12,13 @@
 //!
 //! To etcd the request is an ordinary read. It responds, but does not send the entries again.
 //!
-//! If so many members recover that the rest are no quorum, no leader can be confirmed. So a member also *surveys* the other
-//! voters, each of which reports the end of its log while it has no leader. Once all have reported, the newest of these logs
-//! has every committed entry that any disk still has. The member then votes as if that log were its own, until it is.
+//! If so many members recover that the rest are no quorum, no leader can be confirmed. So a member also sends a *log end query* to the other voters, each of which reports the end of its log while it has no leader. Once all have reported, the newest of these logs has every committed entry that any disk still has. The member then votes as if that log were its own, until it has caught up with it.
 //!
-//! If such a member votes before it learns of its loss, a leader can be elected that lacks committed entries. So can a
-//! member with the disk of another cluster. A conflict with committed entries does not show which side is wrong, so the
-//! majority decides. The member *disputes* that leader: it does not follow it or vote for it, goes on with the other
-//! members, and sends it the same request. Only a leader whose log a quorum shares can respond. The member then cannot
-//! recover, because it may have applied its entries: see [`Recovery::Diverged`].
+//! If such a member votes before it learns of its loss, a leader can be elected that lacks committed entries. A member with the disk of another cluster can have the same effect. A conflict with committed entries does not show which side is wrong, so the majority decides. The member *disputes* that leader: it does not follow it or vote for it, continues with the other members, and sends it the request of step 1. Only a leader whose log a quorum shares can respond. If it does, the member cannot recover, because it may have applied its own conflicting entries: see [`Recovery::Diverged`].
 
 use std::collections::BTreeMap;
 
-use crate::codec::{Beat, Read};
+use crate::codec::{HeartbeatContext, ReadContext};
 use crate::history::History;
 use crate::message::{Body, Context, Message};
 use crate::planted;
@@ -44,7 +38,7 @@ const DISPUTE_TIMEOUTS: u64 = 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Recovery {
-    /// It waits for a leader that a quorum of the other members confirms, or for all voters, or is catching up.
+    /// The member waits for a leader that a quorum of the other members confirms, or for the reports of all voters, or is catching up.
     InProgress,
     /// The leader does not send the entries again: it is an etcd member. Stop this member,
     /// and either replace it, or start it again once another member leads.
@@ -73,11 +67,11 @@ type End = (Term, Index);
 
 #[derive(Debug)]
 enum Step {
-    /// It waits for the response to this request.
+    /// The member waits for the response to the request with this number.
     Confirm(u64),
-    /// It needs the log up to this index.
+    /// The member needs the log up to this index.
     CatchUp(Index),
-    /// All voters have reported. It needs a log that is as new as this, and votes only for such a log.
+    /// All voters have reported. The member needs a log that is as new as this, and votes only for such a log.
     Reach(End),
     /// No recovery is possible.
     Diverged,
@@ -86,27 +80,25 @@ enum Step {
 /// A leader whose log conflicts with entries that are committed here.
 #[derive(Debug)]
 pub(crate) struct Dispute {
-    /// Its term. In a later one its log is compared again.
+    /// The disputed leader's term. In a later term its log is compared again.
     term: Term,
-    /// The request to which it can respond only if a quorum follows it.
+    /// The number of the request to which the leader can respond only if a quorum follows it.
     request: u64,
-    /// Ticks for which it gets no vote.
+    /// The ticks for which the leader still gets no vote.
     ticks_left: u64,
-    /// True if it has sent a heartbeat since the last tick, which then repeats the request.
+    /// True if the leader has sent a heartbeat since the last tick. The next tick then repeats the request.
     still_leads: bool,
 }
 
-/// A member that lacks a change of the voters would survey the wrong ones. So only those with the same voters report.
-fn surveyed(membership: &ConfState) -> [Vec<NodeId>; 2] {
+/// The sorted voters that a log end query names. A member that lacks a membership change would query the wrong voters, so only members with the same voters report.
+fn queried_voters(membership: &ConfState) -> [Vec<NodeId>; 2] {
     let mut sides = [membership.voters.clone(), membership.voters_outgoing.clone()];
     sides.iter_mut().for_each(|side| side.sort_unstable());
     sides
 }
 
 impl Raft {
-    /// `Some` from the moment at which this member learns that it has lost entries ([`crate::Refusal::LostEntries`])
-    /// until it has received them again. Meanwhile it counts for no quorum that decides about its recovery, and votes only for
-    /// the newest log of all voters. Record this on disk, and call [`Raft::begin_recovery`] after a restart.
+    /// `Some` from the time at which this member learns that it has lost entries ([`crate::Refusal::LostEntries`]) until it has received them again. Meanwhile it counts for no quorum that decides about its recovery, and votes only for the newest log of all voters. Record this on disk, and call [`Raft::begin_recovery`] after a restart.
     pub fn recovery(&self) -> Option<Recovery> {
         let state = |recovering: &Recovering| match recovering.attempts > MAX_ATTEMPTS {
             _ if matches!(recovering.step, Step::Diverged) => Recovery::Diverged,
@@ -155,7 +147,7 @@ impl Role {
             self.forget_leader(state);
         }
         let request = state.new_recovery_request();
-        state.send_recovery_request(leader, &Read::Recovery(request));
+        state.send_recovery_request(leader, &ReadContext::Recovery(request));
         state.out.refused.push((leader, Refusal::SecondLeader));
         let ticks_left = DISPUTE_TIMEOUTS * state.config.election_ticks;
         state.disputes.insert(leader, Dispute { term, request, ticks_left, still_leads: false });
@@ -172,7 +164,7 @@ impl Role {
             // The response to an earlier term makes the sender step down.
             _ if message.term > dispute.term || message.term < state.term => false,
             Body::ReadIndexResponse { context, .. }
-                if Read::decode(context) == Read::Recovery(dispute.request) =>
+                if ReadContext::decode(context) == ReadContext::Recovery(dispute.request) =>
             {
                 self.step_down(state);
                 state.recovering = Some(Recovering::new(Step::Diverged, 0));
@@ -190,11 +182,11 @@ impl Role {
     /// Handles a message during a recovery. Returns false if it is to be processed as usual.
     pub(crate) fn step_recovering(&mut self, state: &mut State, message: &Message) -> bool {
         if let Body::ReadIndexResponse { index, context } = &message.body
-            && let Read::Survey { voters, request, last_term } = Read::decode(context)
+            && let ReadContext::LogEndQuery { voters, request, last_term } = ReadContext::decode(context)
         {
-            // A leader that does not know surveys responds as to a read, without a term.
-            if let Some(term) = last_term.filter(|_| voters == surveyed(&state.membership)) {
-                state.note_report(message, request, (term.min(message.term), *index));
+            // A leader that does not know log end queries responds as to a read, without a term.
+            if let Some(term) = last_term.filter(|_| voters == queried_voters(&state.membership)) {
+                state.record_report(message, request, (term.min(message.term), *index));
             }
             return true;
         }
@@ -205,9 +197,9 @@ impl Role {
         };
         match &message.body {
             _ if message.term < state.term => {}
-            Body::Heartbeat { .. } => state.send_recovery_request(message.from, &Read::Recovery(request)),
+            Body::Heartbeat { .. } => state.send_recovery_request(message.from, &ReadContext::Recovery(request)),
             Body::ReadIndexResponse { index, context }
-                if Read::decode(context) == Read::Recovery(request) =>
+                if ReadContext::decode(context) == ReadContext::Recovery(request) =>
             {
                 *step = Step::CatchUp(*index);
                 *attempts = attempts.saturating_add(1);
@@ -229,7 +221,7 @@ impl Role {
         }
         for (leader, request) in requests {
             state.dirty = true;
-            state.send_recovery_request(leader, &Read::Recovery(request));
+            state.send_recovery_request(leader, &ReadContext::Recovery(request));
         }
         let complete = state.log.commit().min(state.log.stable());
         let has_leader = self.leader(state).is_some();
@@ -239,11 +231,11 @@ impl Role {
             Step::Reach(end) => own_end >= Some(end),
             Step::Confirm(_) | Step::Diverged => false,
         });
-        self.survey(state);
+        self.query_log_ends(state);
     }
 
-    /// Asks the voters that have not reported yet. Once all have, this member may vote.
-    fn survey(&mut self, state: &mut State) {
+    /// Sends the log end query to the voters that have not reported yet. Once all have, this member may vote.
+    fn query_log_ends(&mut self, state: &mut State) {
         let Some(Recovering { step, reports, .. }) = &mut state.recovering else { return };
         let Step::Confirm(request) = *step else { return };
         let ConfState { voters, voters_outgoing, .. } = &state.membership;
@@ -251,21 +243,21 @@ impl Role {
         if voters.is_empty() || state.log.conf_changes_to(state.log.last()) > 0 {
             return;
         }
-        let survey = Read::Survey { voters: surveyed(&state.membership), request, last_term: None };
+        let query = ReadContext::LogEndQuery { voters: queried_voters(&state.membership), request, last_term: None };
         let mut missing: Vec<NodeId> = voters.iter().chain(voters_outgoing).copied().collect();
         missing.retain(|id| *id != state.config.id && !reports.contains_key(id));
         state.dirty = true;
         if !missing.is_empty() {
-            return missing.into_iter().for_each(|id| state.send_recovery_request(id, &survey));
+            return missing.into_iter().for_each(|id| state.send_recovery_request(id, &query));
         }
         *step = Step::Reach(reports.values().map(|(_, end)| *end).max().unwrap_or_default());
-        // It may have voted in any term that another member knows.
+        // This member may have voted in any term that another member knows, so it moves on to a later one.
         let term = reports.values().map(|(term, _)| *term).fold(state.term, Term::max);
         self.become_follower(state, term.min(Term(state.term.0 + TERM_LEAP)).next(), None);
     }
 
-    /// Reports the end of this log in a survey.
-    pub(crate) fn step_survey(
+    /// Responds to a log end query with the end of this member's durable log.
+    pub(crate) fn step_log_end_query(
         &self,
         state: &mut State,
         from: NodeId,
@@ -274,11 +266,11 @@ impl Role {
     ) {
         if self.leader(state).is_none()
             && from != state.config.id
-            && voters == surveyed(&state.membership)
+            && voters == queried_voters(&state.membership)
             && state.log.conf_changes_to(state.log.last()) == 0
             && let Some((term, index)) = state.durable_end()
         {
-            let context = Read::Survey { voters, request, last_term: Some(term) }.encode();
+            let context = ReadContext::LogEndQuery { voters, request, last_term: Some(term) }.encode();
             state.send(from, Body::ReadIndexResponse { index, context });
         }
     }
@@ -330,8 +322,8 @@ impl State {
                 conflicts(*prev_index, *prev_term)
                     || entries.iter().any(|entry| conflicts(entry.index, entry.term) || differs(entry))
             }
-            Body::Heartbeat { context, .. } => match (history, Beat::decode(context)) {
-                (Some(own), Beat::Round { terms: Some(terms), .. }) => own.contradicts(&terms, commit),
+            Body::Heartbeat { context, .. } => match (history, HeartbeatContext::decode(context)) {
+                (Some(own), HeartbeatContext::Round { terms: Some(terms), .. }) => own.contradicts(&terms, commit),
                 _ => false,
             },
             Body::Snapshot(snapshot) => conflicts(snapshot.meta.index, snapshot.meta.term),
@@ -342,7 +334,7 @@ impl State {
     /// Asks the leader to compare the logs again, without waiting for a response.
     pub(crate) fn request_probe(&mut self, leader: NodeId) {
         let request = self.new_recovery_request();
-        self.send_recovery_request(leader, &Read::Recovery(request));
+        self.send_recovery_request(leader, &ReadContext::Recovery(request));
     }
 
     fn durable_end(&self) -> Option<End> {
@@ -350,7 +342,7 @@ impl State {
         Some((self.log.term(index).filter(|_| !self.log.is_installing())?, index))
     }
 
-    fn note_report(&mut self, message: &Message, request: u64, end: End) {
+    fn record_report(&mut self, message: &Message, request: u64, end: End) {
         if let Some(Recovering { step: Step::Confirm(asked), reports, .. }) = &mut self.recovering
             && *asked == request
             && self.membership.is_voter(message.from)
@@ -364,7 +356,7 @@ impl State {
         self.incarnation.wrapping_add(self.last_forwarded)
     }
 
-    fn send_recovery_request(&mut self, to: NodeId, request: &Read) {
+    fn send_recovery_request(&mut self, to: NodeId, request: &ReadContext) {
         let body = Body::ReadIndex { context: request.encode() };
         self.out.messages.push(Message { to, from: self.config.id, term: Term(0), body });
     }

@@ -1,10 +1,8 @@
 //! The checks that a message must pass before it changes anything.
 //!
-//! Anybody who reaches the peer port can send any message, and a member that was removed goes on sending for a while.
-//! So each message is compared with what this member knows by itself, and refused if no correct member can have sent
-//! it. Behind these checks the invariants of [`crate::Raft`] rest on this member's own decisions alone.
+//! Any process that reaches the peer port can send any message, and a member that was removed keeps sending for a while. So each message is compared with what this member knows by itself, and refused if no correct member can have sent it. After these checks, the invariants of [`crate::Raft`] depend only on this member's own decisions.
 
-use crate::codec::Beat;
+use crate::codec::HeartbeatContext;
 use crate::message::{Body, Message};
 use crate::role::{Follower, Role};
 use crate::state::State;
@@ -15,24 +13,21 @@ use std::fmt;
 /// correct members are never this far apart, and no message can use up all terms.
 pub(crate) const TERM_LEAP: u64 = 1 << 32;
 
-/// The reason why a message was dropped, and what to do about it. One message may be chance; log them, and look into what
-/// repeats.
+/// The reason why a message was dropped, and what to do about it. A single refusal may be harmless: log them all, and investigate those that repeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Refusal {
-    /// The sender is no member, and responds to a request, asks for votes, or claims to lead while another leader is
-    /// heard. Harmless. A member that was just removed or added may cause it. If it does not end, a member was removed
-    /// while it was down, and does not know it: stop its process.
+    /// The sender is not a member, and responds to a request, requests votes, or claims to lead while another leader is active. Harmless. A member that was just removed or added may cause it. If it persists, a member was removed while it was down, and does not know that: stop its process.
     UnknownSender,
     /// An index or a term that is not below [`crate::NUMBER_LIMIT`]. Harmless, but no member sends it: find out who does.
     Number,
-    /// A term that is more than 2³² ahead. The member raises its own by 2³² only. As [`Refusal::Number`].
+    /// A term that is more than 2³² ahead. The member raises its own by 2³² only. Handle it like [`Refusal::Number`].
     DistantTerm,
-    /// Entries that do not follow each other. As [`Refusal::Number`].
+    /// Entries that do not follow each other. Handle it like [`Refusal::Number`].
     Entries,
     /// The sender claims to lead the term of another leader, or its log conflicts with committed entries. It belongs to another
     /// cluster, or a disk was lost and its member voted twice: stop one of them. [`crate::cluster_id`] keeps clusters apart.
     SecondLeader,
-    /// It acknowledges what this leader has not sent. As [`Refusal::SecondLeader`].
+    /// The sender acknowledges what this leader has not sent. Handle it like [`Refusal::SecondLeader`].
     NeverSent,
     /// A leader commits entries that this member has acknowledged and does not have: the disk of this member was lost or
     /// rolled back. Or a copy of this member has acknowledged them. It stops voting and begins a [`crate::Raft::recovery`].
@@ -67,7 +62,7 @@ impl Role {
         if numbers(body).chain([term.0]).any(|number| number >= NUMBER_LIMIT) {
             return Some(Refusal::Number);
         }
-        if body.is_answer() && !state.membership.contains(*from) {
+        if body.is_response() && !state.membership.contains(*from) {
             return Some(Refusal::UnknownSender);
         }
         if let Body::Append { prev_index, prev_term, entries, .. } = body
@@ -86,7 +81,7 @@ impl Role {
         // before it has been silent for an election timeout.
         if speaks_for_leader
             && *term > state.term
-            && self.hears_a_member_lead(state)
+            && self.is_led_by_member(state)
             && !state.membership.contains(*from)
         {
             return Some(Refusal::UnknownSender);
@@ -99,7 +94,7 @@ impl Role {
             }
             Body::HeartbeatResponse { context } if *term == state.term => {
                 let Role::Leader(leader) = self else { return None };
-                let Beat::Round { number, .. } = Beat::decode(context) else { return None };
+                let HeartbeatContext::Round { number, .. } = HeartbeatContext::decode(context) else { return None };
                 (number > leader.reads.newest()).then_some(Refusal::NeverSent)
             }
             _ => None,
@@ -123,8 +118,8 @@ fn numbers(body: &Body) -> impl Iterator<Item = u64> {
         Body::AppendResponse { index, reject: None } => ([*index, Index(0)], Term(0)),
         Body::AppendResponse { index, reject: Some(reject) } => ([*index, reject.hint], reject.hint_term),
         Body::Vote(request) | Body::PreVote(request) => ([request.last_index, Index(0)], request.last_term),
-        Body::VoteResponse(answer) | Body::PreVoteResponse(answer) => {
-            ([answer.commit, Index(0)], answer.commit_term)
+        Body::VoteResponse(reply) | Body::PreVoteResponse(reply) => {
+            ([reply.commit, Index(0)], reply.commit_term)
         }
         Body::Snapshot(Snapshot { meta, .. }) => ([meta.index, Index(0)], meta.term),
         Body::Heartbeat { commit, .. } => ([*commit, Index(0)], Term(0)),

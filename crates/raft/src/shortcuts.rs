@@ -1,8 +1,11 @@
-//! Two shortcuts for a follower that forms a quorum with its leader. "One round trip" in [`crate::guide`] shows why they are safe.
+//! Two shortcuts for a follower that forms a quorum with its leader, as in a cluster of three. "One round trip" in [`crate::guide`] shows why they are safe.
+//!
+//! - The leader *announces* how far it has synced its log. The follower then commits the entries that both have synced.
+//! - The follower adds a *confirmation* of the leader's term to a read. The leader then responds without heartbeats.
 //!
 //! Both travel in contexts that are opaque to etcd, so its members take the ordinary path.
 
-use crate::codec::{Beat, Read};
+use crate::codec::{HeartbeatContext, ReadContext};
 use crate::message::{Body, Context};
 use crate::planted;
 use crate::progress::Flow;
@@ -32,7 +35,7 @@ impl Body {
     /// [`Raft::use_quorum_shortcuts`]. A later announcement replaces it, and so does a commit index that is as high.
     pub fn announced(&self) -> Option<Index> {
         let Body::Heartbeat { context, .. } = self else { return None };
-        let Beat::Announcement(index) = Beat::decode(context) else { return None };
+        let HeartbeatContext::Announcement(index) = HeartbeatContext::decode(context) else { return None };
         Some(index)
     }
 }
@@ -40,10 +43,9 @@ impl Body {
 /// What a leader knows of the commits that one follower makes by itself.
 #[derive(Debug, Default)]
 pub(crate) struct Announced {
-    /// The last announcement.
+    /// The index in the last announcement to this follower.
     pub(crate) index: Index,
-    /// True from the follower's echo of one, which shows that it ignores them, until it confirms a read. Such a follower
-    /// reports nothing, so each announcement to it would make rounds wait for the commit.
+    /// True if the follower has echoed an announcement, which shows that it ignores them, until it confirms a read. Such a follower reports nothing, so each announcement to it would make read rounds wait for the commit.
     pub(crate) is_ignored: bool,
     /// A read round, and how far the follower had synced when it responded to that.
     pub(crate) synced: (u64, Index),
@@ -93,14 +95,14 @@ impl Leader {
     }
 
     /// True if the read itself completes a quorum for this term, so that it needs no heartbeats.
-    pub(crate) fn is_confirmed_by(&self, state: &State, asker: NodeId, read: &Read) -> bool {
-        let Read::Forwarded { confirmation, .. } = read else { return false };
+    pub(crate) fn is_confirmed_by(&self, state: &State, requester: NodeId, read: &ReadContext) -> bool {
+        let ReadContext::Forwarded { confirmation, .. } = read else { return false };
         self.allows_shortcuts(state)
-            && state.is_quorum_with(asker)
-            && *confirmation == Some((asker, state.term))
+            && state.is_quorum_with(requester)
+            && *confirmation == Some((requester, state.term))
     }
 
-    /// Tells each follower whose acknowledgement would commit new entries how far this log is synced.
+    /// Announces how far this log is synced to each follower whose acknowledgement would commit new entries.
     pub(crate) fn announce(&mut self, state: &mut State) {
         // Planted: announce-unsynced.
         let synced = if planted::is("announce-unsynced") { state.log.last() } else { state.log.stable() };
@@ -115,7 +117,7 @@ impl Leader {
                 && state.is_quorum_with(*id)
             {
                 progress.announced.index = synced;
-                let context = Beat::Announcement(synced).encode();
+                let context = HeartbeatContext::Announcement(synced).encode();
                 state.send(*id, Body::Heartbeat { commit: Index(0), context });
             }
         }
@@ -123,17 +125,16 @@ impl Leader {
 }
 
 impl Follower {
-    /// What this member appends to the context of a read. It stands for the response to a heartbeat, so one must have passed
-    /// the checks for lost entries and conflicting logs.
+    /// The confirmation that this member adds to the context of a read. It stands for the response to a heartbeat, so a real heartbeat must first have passed the checks for lost entries and conflicting logs.
     pub(crate) fn confirmation(&self, state: &State) -> Option<(NodeId, Term)> {
         (state.counts_itself() && self.has_echoed).then_some((state.config.id, state.term))
     }
 
     /// The context of the response to a heartbeat. A leader that announces learns how far this log is synced, so that its
     /// reads need not wait for this member's disk.
-    pub(crate) fn echo(&mut self, state: &State, mut beat: Beat) -> Context {
+    pub(crate) fn echo(&mut self, state: &State, mut beat: HeartbeatContext) -> Context {
         self.has_echoed = true;
-        if let Beat::Round { synced, .. } = &mut beat
+        if let HeartbeatContext::Round { synced, .. } = &mut beat
             && state.counts_itself()
             && let Some((term, _)) = self.announced
         {

@@ -13,7 +13,7 @@ use crate::timing::{Offers, VoteDelay};
 use crate::types::{ConfState, NodeId, PersistId, Term};
 use std::collections::{BTreeMap, VecDeque};
 
-/// The methods of a [`crate::role::Role`] get this as an argument.
+/// The state that all roles share. The methods of a [`crate::role::Role`] get it as an argument.
 #[derive(Debug)]
 pub(crate) struct State {
     pub(crate) config: Config,
@@ -22,7 +22,7 @@ pub(crate) struct State {
     pub(crate) vote: Option<NodeId>,
     pub(crate) log: Log,
     pub(crate) membership: ConfState,
-    /// Ticks since a leader was heard, a vote was granted, or a campaign began.
+    /// Ticks since the last contact to a leader, the last granted vote, or the start of a campaign.
     pub(crate) election_elapsed: u64,
     /// Ticks after which a campaign begins; drawn anew for each.
     pub(crate) election_timeout: u64,
@@ -36,9 +36,9 @@ pub(crate) struct State {
     pub(crate) disputes: BTreeMap<NodeId, Dispute>,
     /// A campaign that waits until a configuration change is applied.
     pub(crate) deferred: Option<Deferred>,
-    /// Tells the reads that this process has forwarded from those of an earlier one.
+    /// A random number that distinguishes the reads that this process has forwarded from those of an earlier one.
     pub(crate) incarnation: u64,
-    /// True if [`crate::Raft::start`] made it, which is stricter than [`crate::Raft::new`].
+    /// True if [`crate::Raft::start`] created this member instead of [`crate::Raft::new`]. Then every configuration change must be applied, and followers get snapshots instead of entries from the disk.
     pub(crate) started: bool,
     /// Configuration changes that were given to [`crate::Raft::apply_conf_change`] and whose entries are not applied yet.
     pub(crate) changes_given: usize,
@@ -60,7 +60,7 @@ pub(crate) struct State {
     pub(crate) out: Ready,
     /// Votes and acknowledgements that are true once all writes so far are durable.
     pub(crate) promises: Vec<Message>,
-    /// Those that wait for the disk, oldest first, each with the write that it depends on.
+    /// The promises that wait for the disk, oldest first, each with the write that it depends on.
     pub(crate) held: VecDeque<(PersistId, Message)>,
     /// Set while [`crate::testing`] runs this member.
     pub(crate) witness: Option<Box<Witness>>,
@@ -71,10 +71,11 @@ pub(crate) struct State {
     pub(crate) write_commit: bool,
 }
 
+/// A campaign that waits until the committed configuration changes are applied.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deferred {
     pub(crate) round: Round,
-    /// Ticks until it is given up.
+    /// Ticks until the campaign is abandoned.
     pub(crate) ticks: u64,
 }
 

@@ -6,10 +6,10 @@ use crate::ready::RoleKind;
 use crate::role::Role;
 use crate::types::{ConfState, HardState, Index, NodeId, Term};
 
-/// The state of one member at one moment.
+/// The state of one member at one point in time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// Which member.
+    /// The ID of this member.
     pub id: NodeId,
     /// The role.
     pub role: RoleKind,
@@ -42,7 +42,7 @@ pub struct Status {
 /// The progress of another member, as the leader knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// Which member.
+    /// The ID of the other member.
     pub id: NodeId,
     /// The member's log is known to equal the leader's up to here.
     pub matched: Index,
@@ -54,10 +54,9 @@ pub struct PeerStatus {
     pub window: usize,
     /// Bytes of appends that are not acknowledged.
     pub window_bytes: usize,
-    /// True if it was heard since the leader last looked for its quorum, which it does each election timeout. Just after
-    /// that it is false for all.
+    /// True if the member has responded since the leader last checked its quorum, which it does each election timeout. Just after that check it is false for all.
     pub active: bool,
-    /// True if it receives the log and has no vote.
+    /// True if the member receives the log and has no vote.
     pub learner: bool,
 }
 
@@ -68,7 +67,7 @@ pub enum FlowKind {
     Probe,
     /// Many at a time, without waiting for responses.
     Replicate,
-    /// None: a snapshot is on its way.
+    /// No appends are sent, since a snapshot is on its way.
     Snapshot,
 }
 
@@ -102,14 +101,13 @@ impl Raft {
         }
     }
 
-    /// The entry after which another member may still need the log: all that answer have it, or are being sent a
-    /// snapshot of that state. `None` if this member does not lead, or if nobody answers.
+    /// The index after which another member may still need the log. Every responsive member has the entries up to it, or is being sent a snapshot of them. `None` if this member does not lead, or if no member responds.
     pub fn needed_after(&self) -> Option<Index> {
         let Role::Leader(leader) = &self.role else { return None };
-        // One call that overlooks a member lets the host drop the log, and a long transfer is repeated.
+        // Members that receive a snapshot count even while silent: if one call left them out, the host would drop the log, and a long transfer would be repeated.
         let waiting = leader.progress.values().filter(|progress| {
-            let answers = progress.active || progress.silent < self.state.config.election_ticks;
-            answers || matches!(progress.flow, Flow::Snapshot { .. })
+            let responds = progress.active || progress.silent < self.state.config.election_ticks;
+            responds || matches!(progress.flow, Flow::Snapshot { .. })
         });
         let positions = waiting.map(|progress| progress.matched.max(progress.snapshot));
         // Before its first response, nothing is known of a member's log.

@@ -81,7 +81,7 @@ impl Stored {
         Restored { hard_state: self.hard_state, snapshot, entries: self.entries, applied }
     }
 
-    /// Its bytes, with which a new file begins when the log before a snapshot is dropped.
+    /// Encodes the whole state as one record, with which a new file begins when the log before a snapshot is dropped.
     pub fn encode(&self) -> Vec<u8> {
         record(self.snapshot.as_ref(), Some(&self.hard_state), &self.entries)
     }
@@ -100,7 +100,7 @@ impl Stored {
                     stored.take(parts)?;
                     at += HEAD + parts.len();
                 }
-                // Nothing is written behind a record that was cut.
+                // A torn record is the last one, so a valid record after it proves damage.
                 Err(behind) if (at + behind..bytes.len()).any(|next| parts(&bytes[next..]).is_ok()) => {
                     return Err(DecodeError::Senseless("a record before the last one is damaged"));
                 }
@@ -165,7 +165,7 @@ fn length(bytes: &[u8]) -> [u8; 4] {
     u32::try_from(bytes.len()).expect("a write of less than 4 GiB").to_le_bytes()
 }
 
-/// The parts of the record with which `bytes` begin. If it is not whole: where the next one could begin.
+/// The parts of the record with which `bytes` begin. If that record is incomplete or damaged, the error is the first offset at which another record could begin.
 fn parts(bytes: &[u8]) -> Result<&[u8], usize> {
     let (length, rest) = number(bytes).ok_or(1_usize)?;
     let (length_sum, rest) = number(rest).ok_or(1_usize)?;
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_before_the_last_record_is_refused_and_in_it_is_a_cut() {
+    fn damage_is_refused_unless_it_is_in_the_last_record() {
         let mut file: Vec<u8> = writes().iter().flat_map(Persist::encode).collect();
         let last = file.len() - writes().last().unwrap().encode().len();
         for at in 0..file.len() {

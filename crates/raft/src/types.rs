@@ -1,4 +1,4 @@
-//! The nouns everyone shares: numbers that must not be swapped, entries, and what is on disk.
+//! The basic types: numbers that must not be swapped, entries, and what is on disk.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ macro_rules! number {
 }
 
 number! {
-    /// A member of the cluster. Zero is nobody: on the wire it stands for "none".
+    /// A member of the cluster. Zero is not a valid ID: on the wire it stands for "none".
     NodeId
 }
 number! {
@@ -70,8 +70,7 @@ pub enum EntryKind {
     ConfChange,
     /// An encoded `raftpb.ConfChangeV2`; empty bytes leave a joint configuration.
     ConfChangeV2,
-    /// A type with this number, below 128, that only later versions know. It goes through the log like any other entry;
-    /// whether it can be applied is for the state machine to say.
+    /// A type with this number, below 128, that only later versions know. It goes through the log like any other entry; the state machine decides whether it can be applied.
     Unknown(u8),
 }
 
@@ -102,7 +101,7 @@ impl EntryKind {
 pub struct Entry {
     /// The term of the leader that created it.
     pub term: Term,
-    /// Its position.
+    /// The entry's position in the log.
     pub index: Index,
     /// What `data` means.
     pub kind: EntryKind,
@@ -171,7 +170,7 @@ pub struct SnapshotMeta {
 /// A snapshot. `data` is opaque to Raft; a large state may be sent by other means.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// Its position.
+    /// The snapshot's position in the log, and the configuration there.
     pub meta: SnapshotMeta,
     /// The state, or whatever the receiver needs to find it.
     pub data: Arc<[u8]>,

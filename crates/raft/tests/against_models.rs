@@ -39,7 +39,7 @@ fn the_quorum_index_is_reached_by_majorities_of_both_sides() {
 }
 
 #[test]
-fn a_vote_is_decided_when_further_answers_cannot_change_it() {
+fn a_vote_is_decided_when_further_responses_cannot_change_it() {
     let mut rng = Rng(2);
     for _ in 0..20_000 {
         let (old, new) = (rng.some_of(5), rng.some_of(5));

@@ -272,7 +272,7 @@ fn send_forged_messages(seed: u64) {
 }
 
 #[test]
-fn no_message_ends_a_member() {
+fn no_forged_message_crashes_a_member() {
     let seeds = std::env::var("CAIRN_RAFT_SEEDS").map_or(800, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         let done = std::panic::catch_unwind(|| send_forged_messages(seed));

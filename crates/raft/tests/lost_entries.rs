@@ -38,7 +38,7 @@ fn rolled_back(voters: u64) -> Cluster {
 }
 
 #[test]
-fn it_helps_to_elect_no_leader_also_after_a_restart() {
+fn a_recovering_member_elects_no_leader_even_after_a_restart() {
     for restarts in [false, true] {
         let mut cluster = rolled_back(3);
         cluster.crash(1);
@@ -57,7 +57,7 @@ fn it_helps_to_elect_no_leader_also_after_a_restart() {
 }
 
 #[test]
-fn it_counts_for_no_quorum_before_the_others_have_confirmed_the_leader() {
+fn a_recovering_member_joins_no_quorum_until_the_leader_is_confirmed() {
     let mut cluster = rolled_back(3);
     cluster.propose(1, "b");
     run(&mut cluster, &[1, 2], 30);
@@ -67,7 +67,7 @@ fn it_counts_for_no_quorum_before_the_others_have_confirmed_the_leader() {
 }
 
 #[test]
-fn it_catches_up_without_an_election_and_then_votes_again() {
+fn a_recovering_member_catches_up_without_an_election_then_votes() {
     for voters in [2, 3] {
         let mut cluster = rolled_back(voters);
         let all: Vec<u64> = (1..=voters).collect();
@@ -82,7 +82,7 @@ fn it_catches_up_without_an_election_and_then_votes_again() {
 }
 
 #[test]
-fn it_does_not_vote_while_it_catches_up() {
+fn a_recovering_member_does_not_vote_while_it_catches_up() {
     let mut cluster = rolled_back(3);
     cluster.heal();
     for _ in 0..5 {
@@ -151,7 +151,7 @@ fn all_voters_together_elect_the_newest_log_however_many_have_lost_entries() {
 }
 
 #[test]
-fn it_votes_for_no_older_log_if_the_member_with_the_newest_fails_after_its_report() {
+fn a_recovering_member_votes_for_no_log_older_than_reported() {
     let mut cluster = rolled_back(3);
     cluster.restart(1);
     cluster.restart(3);
@@ -247,7 +247,7 @@ fn a_member_whose_committed_entries_conflict_with_the_leader_gives_up() {
 }
 
 #[test]
-fn it_serves_no_read_before_the_conflict_is_known() {
+fn a_member_with_an_undetected_conflict_serves_no_read() {
     let mut cluster = diverged(20, 3);
     let Status { hard_state, last, .. } = cluster.raft(2).status();
     let (to, from, term) = (NodeId(1), NodeId(2), hard_state.term);

@@ -104,7 +104,7 @@ fn the_first_entries_are_in_the_first_write() {
 }
 
 #[test]
-fn a_log_without_its_first_entries_says_so() {
+fn a_log_without_its_first_entries_is_reported() {
     let mut stored = cluster()[&NodeId(1)].stored.clone();
     stored.entries.remove(0);
     let error = Raft::start(Config::member(NodeId(1)), &FOUNDERS, stored).unwrap_err();
@@ -113,7 +113,7 @@ fn a_log_without_its_first_entries_says_so() {
 }
 
 #[test]
-fn a_late_answer_to_an_earlier_process_with_the_same_seed_is_no_answer() {
+fn a_late_response_to_an_earlier_process_is_ignored() {
     assert_ne!(Config::member(NodeId(1)).seed, Config::member(NodeId(1)).seed);
     let mut cluster = cluster();
     let (leader, follower) = (leader(&cluster), follower(&cluster));
@@ -186,7 +186,7 @@ fn the_bytes_of_another_kind_of_change_are_refused() {
 }
 
 #[test]
-fn a_member_that_joins_founds_no_cluster_though_it_has_the_list() {
+fn a_joining_member_does_not_bootstrap_from_the_initial_members() {
     let mut joiner = start(NodeId(4), Stored::default());
     for _ in 0..100 {
         joiner.raft.tick();
@@ -200,7 +200,7 @@ fn a_member_that_joins_founds_no_cluster_though_it_has_the_list() {
 }
 
 #[test]
-fn a_list_of_founders_that_contradicts_itself_is_refused() {
+fn an_inconsistent_list_of_initial_members_is_refused() {
     for list in [[1, 1], [1, 0]] {
         let started = Raft::start(Config::member(NodeId(1)), &list.map(NodeId), Stored::default());
         assert!(matches!(started, Err(Error::Membership(MembershipError::Inconsistent(_)))), "{list:?}");
@@ -219,7 +219,7 @@ fn a_misplaced_future_learner_is_refused_and_named() {
 }
 
 #[test]
-fn a_member_that_forwards_nothing_says_so() {
+fn proposals_are_reported_as_dropped_if_forwarding_is_off() {
     let mut cluster = cluster();
     let follower = follower(&cluster);
     let member = cluster.get_mut(&follower).unwrap();

@@ -197,7 +197,7 @@ fn s5_2_one_vote_per_term_first_come_first_served() {
 }
 
 #[test]
-fn s5_2_a_candidate_gives_up_when_it_hears_the_leader_of_its_term() {
+fn s5_2_a_candidate_follows_the_leader_of_its_term() {
     for body in [append((0, 0), vec![], 0), heartbeat()] {
         let mut raft = member(3, &[]);
         raft.campaign();
@@ -506,7 +506,7 @@ fn thesis_4_3_both_majorities_must_agree_while_the_configuration_is_joint() {
 }
 
 #[test]
-fn thesis_6_4_a_deposed_leader_that_does_not_know_it_answers_no_read() {
+fn thesis_6_4_an_unaware_deposed_leader_confirms_no_read() {
     let mut cluster = Cluster::voters(3);
     cluster.elect(1);
     cluster.isolate(1);

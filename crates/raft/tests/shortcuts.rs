@@ -113,7 +113,7 @@ fn a_change_of_the_members_takes_the_ordinary_path() {
 }
 
 #[test]
-fn a_deposed_leader_does_not_answer_a_read_that_was_forwarded_to_it() {
+fn a_deposed_leader_confirms_no_forwarded_read() {
     let mut cluster = three();
     cluster.isolate(1);
     cluster.with(3, |raft| raft.leader_gone(NodeId(1)));
@@ -129,7 +129,7 @@ fn a_deposed_leader_does_not_answer_a_read_that_was_forwarded_to_it() {
 }
 
 #[test]
-fn a_new_leader_answers_no_read_before_its_first_commit() {
+fn a_new_leader_confirms_no_read_before_its_first_commit() {
     let mut cluster = three();
     cluster.with(1, |raft| raft.transfer_leader(NodeId(2)));
     let is_no_append = |message: &Message| !matches!(message.body, Body::Append { .. });

@@ -115,7 +115,7 @@ fn found<const WRONG: u8>() -> String {
 }
 
 #[test]
-fn first_entries_that_are_not_written_are_missed() {
+fn unwritten_first_entries_are_detected() {
     let what = found::<FIRST_ENTRIES>();
     assert!(what.contains("the Raft log ends at entry 0, but entry 3 is known to be committed"), "{what}");
 }

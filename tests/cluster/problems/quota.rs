@@ -60,7 +60,7 @@ async fn old_versions_are_compacted_by_the_printed_command() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn kept_history_and_the_floor_of_a_tenant_give_way_to_the_printed_command() -> Result<()> {
+async fn the_printed_command_compacts_past_kept_history_and_tenant_floors() -> Result<()> {
     let flags = ["--unsafe-no-fsync", "--quota-backend-bytes=8000000", "--keep-history=1h"];
     let mut cluster = Cluster::start(Plan::of(1).flags(&flags)).await?;
     paste(&cluster, 0, "cairn tenant set shop --prefix /shop/ --quota 1MiB --user shop")?.ok()?;
@@ -99,7 +99,7 @@ async fn a_member_that_is_down_is_named_as_the_reason_why_writes_do_not_resume()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_alarm_of_no_member_is_said_to_stay() -> Result<()> {
+async fn an_alarm_without_a_member_is_reported_as_persistent() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(1)).await?;
     let channel = tonic::transport::Channel::from_shared(cluster.endpoint(0))?.connect().await?;
     let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Nospace.into());
@@ -119,7 +119,7 @@ async fn restart_each(cluster: &mut Cluster, flag: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quota_that_was_raised_is_not_asked_for_again() -> Result<()> {
+async fn advice_does_not_repeat_raising_an_already_raised_quota() -> Result<()> {
     let mut cluster = full(Plan::of(3), 200).await?;
     let problem = raised(&cluster, 0, Kind::QuotaReached, "raise --quota-backend-bytes").await?;
     ensure!(problem.text.contains("`cluster.env`, and run `cairn apply`"), "{problem:?}");

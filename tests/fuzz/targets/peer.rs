@@ -1,4 +1,4 @@
 //! Messages of another member, on streams and in requests.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| peer::fuzzing::said(input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| peer::fuzzing::decode_input(input));

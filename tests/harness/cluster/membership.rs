@@ -78,7 +78,7 @@ impl Cluster {
         });
         let founders =
             named.flat_map(|(name, urls)| urls.into_iter().map(move |url| format!("{name}={url}")));
-        self.members[index].founders = founders.collect::<Vec<_>>().join(",");
+        self.members[index].initial_cluster = founders.collect::<Vec<_>>().join(",");
         Ok(index)
     }
 
@@ -93,7 +93,7 @@ impl Cluster {
     /// Sets the other members for a member that joins, in the format of `--initial-cluster`.
     pub fn set_joining(&mut self, index: usize, others: String) {
         let member = &mut self.members[index];
-        (member.founders, member.state, member.id) = (others, "existing", None);
+        (member.initial_cluster, member.state, member.id) = (others, "existing", None);
     }
 
     /// Gives a stopped member another peer port, as on another machine. Returns its new peer URL.
@@ -135,7 +135,7 @@ impl Cluster {
         let output = command
             .arg("--data-dir")
             .arg(&member.directory)
-            .args(["--name", &member.name, "--initial-cluster", &member.founders])
+            .args(["--name", &member.name, "--initial-cluster", &member.initial_cluster])
             .args(["--initial-cluster-token", &self.token])
             .args(["--initial-advertise-peer-urls", &member.advertised()])
             .output()?;

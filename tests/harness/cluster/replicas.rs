@@ -25,7 +25,7 @@ impl Cluster {
     /// When there are no ports or directories to be had.
     pub fn expect_replica(&mut self, sources: &[usize]) -> Result<usize> {
         let index = self.new_member(System::Cairn, "new")?;
-        self.members[index].founders =
+        self.members[index].initial_cluster =
             format!("{}={}", self.members[index].name, self.members[index].advertised());
         self.set_sources(index, sources);
         Ok(index)

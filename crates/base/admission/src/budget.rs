@@ -1,4 +1,6 @@
-//! The budget of a member, its clients, and their permits.
+//! The memory budget of a member: the resources that requests compete for, and the permits that reserve them.
+//!
+//! [`Budget`] has one pool for each [`Resource`]. A *window* is HTTP/2's flow-control window: the bytes that a client may send on a stream before the member reads them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,39 +17,41 @@ use crate::limit::Shares;
 use crate::pool::{Grant, Pool, Usage, Waiting};
 use crate::refusals::Refusals;
 
-/// The memory of a call that waits, without its messages.
+/// The bytes of memory that a waiting call occupies, without its messages.
 pub const CALL_BYTES: usize = 8 << 10;
 
 /// The widest window of a stream: as much as Linux's default socket buffer has in flight.
 pub const WIDE_STREAM_WINDOW: usize = 4 << 20;
 
-/// The keys that the long writes in the log may visit together: some milliseconds of applying.
+/// The most keys that all long writes in the Raft log may visit together. Applying that many lasts some milliseconds.
 const WRITE_KEYS: usize = 200_000;
 
-/// The snapshots that are sent, and the hashes of the whole store that are computed, at a time.
+/// The most snapshots that are sent to clients at a time.
 const SNAPSHOTS: usize = 8;
+/// The most hashes of the whole store that are computed at a time.
 const HASHES: usize = 3;
 
 /// The threads that wait for the disk at a time. A cloud volume needs about so many reads in flight to reach its rate.
 const DISK_READS: usize = 32;
 
-/// Under a small limit there is one of them for so many bytes, since the allocator keeps memory for each thread.
+/// A small memory limit allows one disk-reading thread for each this many bytes, since the allocator keeps memory for each thread.
 const LIMIT_PER_DISK_READ: usize = 16 << 20;
 
-/// For how many seconds a client may make no progress: while others need what it holds, and with an open list.
+/// For how many seconds a client may make no progress while other clients need a resource that it holds.
 const STALL_SECONDS: u32 = 10;
+/// For how many seconds a client may leave a list unread in any case. An open list retains old pages of the database.
 const LIST_SECONDS: u32 = 300;
 
 /// `--overload`: what happens to work that exceeds the budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// It waits, or is refused.
+    /// The work waits, or is refused.
     #[default]
     Enforce,
-    /// It starts at once, and the metrics count it as if it had waited.
+    /// The work starts at once, and the metrics count it as if it had waited.
     Report,
-    /// It starts at once, and nothing is counted.
+    /// The work starts at once, and nothing is counted.
     Off,
 }
 
@@ -80,11 +84,11 @@ pub(crate) const POOLS: [Resource; 12] = [
     DiskReads,
 ];
 
-/// The memory for which requests wait, in the order in which a call takes it.
+/// The memory resources for which a request can wait, in the order in which a call reserves them.
 const AWAITED: [Resource; 3] = [Requests, Responses, Parts];
 
 impl Resource {
-    /// The resources that operators see. Each includes those with the same name.
+    /// The resources that metrics report. `Parts` is reported under `Responses`, and `PartReads` under `Reads`.
     pub const ALL: [Resource; 10] =
         [Requests, Responses, Queue, Reads, Writes, Watchers, Calls, Snapshots, Hashes, DiskReads];
 
@@ -104,12 +108,12 @@ impl Resource {
         }
     }
 
-    /// Whether its unit is bytes of memory.
+    /// Whether the resource is counted in bytes of memory.
     pub fn is_memory(self) -> bool {
         AWAITED.contains(&self) || !self.waits()
     }
 
-    /// Whether it is reserved in advance. The others count memory that exists already, so waiting would free none of it.
+    /// Whether the resource is reserved before it is used, so that a request can wait for it. The other resources count memory that exists already, and waiting would free none of that.
     pub(crate) fn waits(self) -> bool {
         !matches!(self, Queue | Watchers | Calls)
     }
@@ -128,9 +132,9 @@ pub enum Class {
 /// The sender of a request.
 #[derive(Clone, Debug)]
 pub struct Client {
-    /// Its connection.
+    /// The connection on which the request arrived.
     pub connection: Connection,
-    /// Its user; empty if there is none or it is not known yet.
+    /// The authenticated user; empty if there is none or it is not known yet.
     pub user: String,
     /// The class of the request.
     pub class: Class,
@@ -148,11 +152,12 @@ impl fmt::Display for Overloaded {
 
 impl std::error::Error for Overloaded {}
 
-/// A reservation, which ends when this is dropped.
+/// A reservation, which is released when the permit is dropped.
 #[derive(Default)]
 #[must_use = "the reservation ends when the permit is dropped"]
 pub struct Permit(Held);
 
+/// Where the amount of a permit comes from: the connection's allowance, or the pool that all connections share.
 #[derive(Default)]
 enum Held {
     #[default]
@@ -162,12 +167,12 @@ enum Held {
 }
 
 impl Permit {
-    /// Corrects the reservation. This never waits: more than was reserved delays later requests.
+    /// Changes the reserved amount. This never waits: if the amount grows, later requests wait longer instead.
     pub fn resize(&mut self, amount: usize) {
         self.change(amount, false);
     }
 
-    /// The same once the memory is allocated, so that measurements show it. Call it before waiting for a client to read.
+    /// Like [`Permit::resize`], and also records that the memory is now allocated and visible to measurements. Call it before waiting for a client to read.
     pub fn settle(&mut self, bytes: usize) {
         self.change(bytes, true);
     }
@@ -180,12 +185,12 @@ impl Permit {
         }
     }
 
-    /// What other connections may have to wait for, since it is not from the allowance of its own.
+    /// The amount that is held in a shared pool, which other connections may have to wait for. 0 for a permit from the connection's own allowance.
     pub fn shared(&self) -> usize {
         if let Held::Pool(grant) = &self.0 { grant.amount } else { 0 }
     }
 
-    /// Whether there is any of that.
+    /// Whether the permit comes from a shared pool.
     pub fn is_shared(&self) -> bool {
         matches!(self.0, Held::Pool(_))
     }
@@ -197,20 +202,20 @@ pub struct Budget(Arc<Shared>);
 
 struct Shared {
     mode: Mode,
-    /// In bytes.
+    /// The memory limit in bytes.
     limit: AtomicUsize,
     pools: [Arc<Pool>; POOLS.len()],
     gauge: Arc<Gauge>,
     refusals: Refusals,
     stalled_readers: AtomicU64,
-    /// For each connection whose client does not read, by its ID: the seconds for which it has not.
+    /// For each connection whose client does not read, by connection ID: for how many seconds it has not read.
     unread: Mutex<BTreeMap<u64, u32>>,
     arrivals: Arrivals,
-    /// Those that run, and those that wait for their turn.
+    /// The disk reads that are running or waiting for a thread.
     disk_reads: AtomicUsize,
 }
 
-/// A read that needs the disk, until this is dropped.
+/// A guard that counts one disk read until it is dropped.
 pub struct DiskRead(Budget);
 
 impl Drop for DiskRead {
@@ -220,7 +225,7 @@ impl Drop for DiskRead {
 }
 
 impl Budget {
-    /// The budget of a process with this limit in bytes, and with so many threads for long reads.
+    /// Creates the budget of a process with a memory limit of `limit` bytes, and `readers` threads for long reads.
     pub fn new(mode: Mode, limit: Option<usize>, readers: usize) -> Budget {
         let gauge = Arc::new(Gauge::default());
         let pools = POOLS.map(|resource| match resource {
@@ -231,10 +236,10 @@ impl Budget {
             DiskReads => Pool::new(resource, DISK_READS, None),
             _ => Pool::new(resource, 0, Some(Arc::clone(&gauge))),
         });
-        let (unknown, refusals, stalled_readers, arrivals, disk_reads) = Default::default();
+        let (unset_limit, refusals, stalled_readers, arrivals, disk_reads) = Default::default();
         let budget = Budget(Arc::new(Shared {
             mode,
-            limit: unknown,
+            limit: unset_limit,
             pools,
             gauge,
             refusals,
@@ -247,14 +252,14 @@ impl Budget {
         budget
     }
 
-    /// Tells the budget the limit, and the bytes that the process uses. Without a measurement, only reservations count.
+    /// Updates the memory limit, and the bytes that the process uses. If `used` is `None`, only reservations count.
     pub fn measured(&self, limit: Option<usize>, used: Option<usize>) {
         let (limit, gauge) = (limit.unwrap_or(usize::MAX).min(usize::MAX / 4), &self.0.gauge);
         self.0.limit.store(limit, Relaxed);
         self.pool(DiskReads).update(|usage| usage.capacity = self.disk_threads());
         let memory =
             POOLS.into_iter().filter(|resource| resource.is_memory()).map(|resource| self.pool(resource));
-        // The bytes of waiting requests may not have arrived yet, and only half of the margin is for them.
+        // Waiting requests may not have arrived yet, so the measurement misses their bytes. They may use half of the margin between the mark and the limit. Anything beyond that counts as used.
         let unseen = self.pool(Queue).usage().used.saturating_sub(limit.saturating_sub(self.mark()) / 2);
         let used = used.map(|used| used + unseen).unwrap_or_else(|| {
             let reserved: usize = memory.clone().map(|pool| pool.usage().used).sum();
@@ -265,8 +270,7 @@ impl Budget {
         memory.for_each(|pool| pool.update(|usage| usage.capacity = (limit / 64).clamp(2 << 20, 64 << 20)));
     }
 
-    /// The use from which memory is short. The margin is for the floors, the allowances, and the buffers and caches of
-    /// [`Shares`], which fill only after the calls that cause it were admitted.
+    /// The memory use in bytes above which memory is short. The margin up to the limit is for the floors, the allowances, and the buffers and caches of [`Shares`], which fill only after their calls were admitted.
     pub fn mark(&self) -> usize {
         let limit = self.0.limit.load(Relaxed);
         limit - (limit / 3).min(1 << 30)
@@ -294,7 +298,7 @@ impl Budget {
         DiskRead(self.clone())
     }
 
-    /// Whether there are more such reads than threads for them.
+    /// Whether there are more disk reads than threads for them.
     pub fn is_disk_busy(&self) -> bool {
         self.0.disk_reads.load(Relaxed) > self.disk_threads()
     }
@@ -308,8 +312,7 @@ impl Budget {
         self.0.gauge.stale.notified().await;
     }
 
-    /// The bytes that a client may send on a stream before they are read, which is what a request occupies while it waits.
-    /// Five hundred such requests take a quarter of a small limit. etcd's streams begin with the minimum.
+    /// The initial window of a stream in bytes, which is the memory that a request occupies while it waits. Under a small limit, five hundred waiting requests occupy a quarter of the limit. etcd's streams begin with the minimum, 64 KiB.
     pub fn stream_window(&self) -> usize {
         match self.0.mode {
             Mode::Enforce => (self.0.limit.load(Relaxed) / 2048).clamp(64 << 10, 256 << 10),
@@ -317,14 +320,14 @@ impl Budget {
         }
     }
 
-    /// The same for one connection.
+    /// The initial window of a stream on this connection, which [`Budget::settle_window`] may have widened.
     pub fn window_of(&self, connection: &Connection) -> usize {
         self.stream_window().max(connection.windows().initial)
     }
 
-    /// Sets the final windows of a connection, after its first request that was longer than [`Budget::stream_window`]. Distance
-    /// widens only streams that are being read, so that as many requests can wait as of a near client. No window shrinks again,
-    /// since Go's `net/http` can send a frame after it has acknowledged a smaller one, and h2 would reset that stream.
+    /// Sets the final windows of a connection, after its first request that was longer than [`Budget::stream_window`].
+    ///
+    /// `is_distant` means that the client has a long round trip. Such a client gets a wider window only on streams that are being read, so that its waiting requests occupy no more memory than those of a near client. No window shrinks again, since Go's `net/http` can send a frame after it has acknowledged a smaller window, and h2 would reset that stream.
     pub fn settle_window(&self, connection: &Connection, is_distant: bool) {
         let share = |divisor: usize| (self.0.limit.load(Relaxed) / divisor).min(WIDE_STREAM_WINDOW);
         // Requests that wait have reserved only the present window.
@@ -345,7 +348,7 @@ impl Budget {
         self.pool(Queue).grant_if(client, bytes, is_spare).map(Held::Pool).map(Permit)
     }
 
-    /// In bytes. A request that waits to be received fills its window only later, unseen by measurements.
+    /// The most bytes that all waiting requests may hold. They need a fixed bound, because a waiting request fills its window only later, so measurements do not show it in time.
     fn longest_queue(&self) -> usize {
         self.0.limit.load(Relaxed) / 3
     }
@@ -372,7 +375,7 @@ impl Budget {
             return Some(Permit(Held::Allowance(allowance)));
         }
         let pool = self.pool(resource);
-        let is_modest = || {
+        let is_within_allowance = || {
             let held = client.connection.account(resource, client.class).load(Relaxed);
             let allowance = match resource {
                 _ if !self.is_critical() || client.class == Class::Priority => ALLOWANCE,
@@ -384,14 +387,14 @@ impl Budget {
         };
         let grant = pool.grant_if(client, amount, |usage| {
             let is_full = resource == Queue && usage.used > self.longest_queue();
-            let fits = usage.waiting == 0 && !is_full && pool.fits(usage, client, amount) || is_modest();
+            let fits = usage.waiting == 0 && !is_full && pool.fits(usage, client, amount) || is_within_allowance();
             usage.delayed += u64::from(!fits && self.0.mode == Mode::Report);
             fits || self.0.mode == Mode::Report
         });
         grant.map(Held::Pool).map(Permit)
     }
 
-    /// Reserves bytes that only make a call faster, such as for reading ahead. All of these together get twice the floor.
+    /// Reserves bytes that only make a call faster, such as for reading ahead. This succeeds only while the resource's total use stays within twice its floor.
     pub fn try_spare(&self, resource: Resource, client: &Client, bytes: usize) -> Option<Permit> {
         if self.0.mode != Mode::Enforce || bytes <= SMALL {
             return self.try_reserve(resource, client, bytes);
@@ -436,11 +439,10 @@ impl Budget {
         Ok(())
     }
 
-    /// Waits for bytes, or for a turn at work that visits so many keys. Meanwhile the request occupies `queued` bytes of
-    /// [`Resource::Queue`].
+    /// Waits for a resource. `cost` is a number of bytes for a memory resource, and otherwise the number of keys that the work visits. While the request waits, it occupies `queued` bytes of [`Resource::Queue`].
     ///
     /// # Errors
-    /// Memory is short. Never if `queued` is 0, which is for calls that have started.
+    /// Memory is short. This cannot happen if `queued` is 0, which calls pass once they have started.
     pub async fn reserve(
         &self,
         resource: Resource,
@@ -466,8 +468,7 @@ impl Budget {
         }))
     }
 
-    /// Adds `more` bytes to the permit of a request of `length` bytes. If that more than doubles it, the request returns its
-    /// permit and reserves the sum, so that no two wait for each other.
+    /// Adds `more` bytes to the permit of a request of `length` bytes. If that more than doubles the permit, the request releases it and waits for the sum, so that two requests never wait for each other's memory.
     ///
     /// # Errors
     /// As for [`Budget::reserve`].
@@ -494,36 +495,36 @@ impl Budget {
         }
     }
 
-    /// Whether to end a response whose client has read nothing for so many seconds. If so, it is counted.
-    pub fn gives_up_reader(&self, connection: &Connection, seconds: u32) -> bool {
-        // The first tick can come at once.
+    /// Whether to cancel a response whose client has read nothing for `seconds` seconds. A cancellation is counted in [`Budget::stalled_readers`].
+    pub fn should_cancel_response(&self, connection: &Connection, seconds: u32) -> bool {
+        // The caller's timer can fire for the first time at once, so one second proves no stall.
         if seconds > 1 {
             let mut unread = self.0.unread.lock();
             let longest = unread.entry(connection.id()).or_default();
             *longest = seconds.max(*longest);
         }
         let holds = |resource| connection.held(resource) > 0;
-        let is_in_the_way = || {
+        let blocks_others = || {
             [Responses, Parts, Calls].into_iter().any(holds) && self.is_short()
                 || holds(Snapshots) && self.pool(Snapshots).usage().waiting > 0
         };
-        let gives_up = seconds >= STALL_SECONDS && is_in_the_way()
+        let should_cancel = seconds >= STALL_SECONDS && blocks_others()
             || seconds >= LIST_SECONDS && connection.has_open_list();
-        self.0.stalled_readers.fetch_add(u64::from(gives_up), Relaxed);
-        gives_up
+        self.0.stalled_readers.fetch_add(u64::from(should_cancel), Relaxed);
+        should_cancel
     }
 
-    /// The connections that have left a response unread since the last call, by their IDs, with the seconds for which they have.
+    /// Returns the connections that have left a response unread since the last call: the seconds without a read, by connection ID.
     pub fn take_unread(&self) -> BTreeMap<u64, u32> {
         std::mem::take(&mut self.0.unread.lock())
     }
 
-    /// Whether to end a request of which nothing has arrived for so many seconds.
-    pub fn gives_up_sender(&self, connection: &Connection, seconds: u32) -> bool {
+    /// Whether to cancel a request of which nothing has arrived for `seconds` seconds.
+    pub fn should_cancel_upload(&self, connection: &Connection, seconds: u32) -> bool {
         seconds >= STALL_SECONDS && connection.held(Requests) > 0 && self.is_contended()
     }
 
-    /// The number of responses that were given up since the start.
+    /// The number of responses that were canceled since the start because their client did not read.
     pub fn stalled_readers(&self) -> u64 {
         self.0.stalled_readers.load(Relaxed)
     }
@@ -535,7 +536,7 @@ impl Budget {
         Overloaded
     }
 
-    /// How much of the resources with this one's name is in use.
+    /// The usage of a resource, summed over all pools that share its [name](Resource::name).
     pub fn usage(&self, resource: Resource) -> Usage {
         let mut sum = Usage::default();
         for one in self.named(resource).map(|pool| pool.usage()) {
@@ -551,7 +552,7 @@ impl Budget {
         sum
     }
 
-    /// The connections that wait for the resources with this one's name.
+    /// The connections that wait for a resource, in all pools that share its [name](Resource::name).
     pub fn waiting(&self, resource: Resource) -> Vec<Waiting> {
         self.named(resource).flat_map(|pool| pool.waiting()).collect()
     }

@@ -1,4 +1,6 @@
-//! The account of a client connection: what it holds, and whether its client still sends and reads.
+//! The account of a client connection: the resources that it holds, and whether its client still sends and reads.
+//!
+//! A *window* is HTTP/2's flow-control window of a stream. An *upload* is a long request that is still arriving.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -25,13 +27,17 @@ struct Account {
     address: String,
     /// The bytes of the allowance that requests and responses use.
     allowance: AtomicUsize,
+    /// Notified when a part of the allowance is released.
     returned: Notify,
-    /// What it holds of each pool, by class.
+    /// The amount that the connection holds of each pool, for each [`Class`].
     held: [[AtomicUsize; 2]; POOLS.len()],
+    /// The number of [`OpenList`]s.
     lists: AtomicUsize,
+    /// The bytes that were read from the socket.
     received: AtomicU64,
     arrivals: Arrivals,
     windows: OnceLock<Windows>,
+    /// Whether the last write found no room in the socket.
     is_blocked: AtomicBool,
     unblocked: Notify,
 }
@@ -39,29 +45,29 @@ struct Account {
 /// The bytes to which the window of a stream may grow.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Windows {
-    /// From its start, and so while it waits for memory.
+    /// The window of a new stream, which also applies while its request waits for memory.
     pub initial: usize,
-    /// Once it is being read.
+    /// The window of a stream once the member reads its request.
     pub reading: usize,
 }
 
-/// The progress of long requests.
+/// Counters with which requests that wait for memory detect whether the uploads ahead of them still advance.
 #[derive(Debug, Default)]
 pub struct Arrivals {
-    /// The requests that hold shared memory, and are incomplete.
+    /// The number of uploads that hold memory of a shared pool.
     pub open: AtomicUsize,
-    /// Grows whenever one of those advances, or one that waits.
+    /// Incremented whenever bytes of such an upload, or of a waiting request, arrive.
     pub steps: AtomicU64,
-    /// Grows whenever a request that waits finds that they have stopped.
+    /// Incremented whenever a waiting request finds that the uploads have made no progress.
     pub stops: AtomicU64,
-    /// The same if they have stopped for long.
+    /// Incremented whenever a waiting request finds that the uploads have made no progress for a long time.
     pub long_stops: AtomicU64,
 }
 
-/// A part of the allowance, which returns when this is dropped.
+/// A number of bytes from a connection's allowance, which are released when this is dropped.
 pub(crate) struct Allowance(Connection, usize);
 
-/// A list that is being sent. After a compaction it keeps old pages of the database, so it may not stall for ever.
+/// A guard for a range response that is being sent. After a compaction such a list retains old pages of the database, so it may not stall forever.
 pub struct OpenList(Connection);
 
 impl Connection {
@@ -84,7 +90,7 @@ impl Connection {
         &self.0.held[resource as usize][class as usize]
     }
 
-    /// What it holds of a resource, beside its allowance.
+    /// The amount of a resource that the connection holds in shared pools, without its allowance.
     pub fn held(&self, resource: Resource) -> usize {
         self.0.held[resource as usize].iter().map(|held| held.load(Relaxed)).sum()
     }
@@ -124,7 +130,7 @@ impl Connection {
         self.0.received.load(Relaxed)
     }
 
-    /// The progress of its long requests.
+    /// The progress of this connection's uploads.
     pub fn arrivals(&self) -> &Arrivals {
         &self.0.arrivals
     }
@@ -133,7 +139,7 @@ impl Connection {
         self.0.windows.get_or_init(|| windows);
     }
 
-    /// The windows of its streams; 0 at first.
+    /// The widened windows of this connection's streams. Both are 0 until they are widened.
     pub fn windows(&self) -> Windows {
         self.0.windows.get().copied().unwrap_or_default()
     }

@@ -1,4 +1,4 @@
-//! How much memory is free: the last measurement of the process, and what was reserved since.
+//! Tracks how much memory is free: the last measurement of the process, corrected by what was reserved since.
 
 use std::cell::Cell;
 use std::sync::atomic::Ordering::Relaxed;
@@ -6,13 +6,15 @@ use std::sync::atomic::{AtomicBool, AtomicIsize};
 
 use tokio::sync::Notify;
 
-/// A thread asks for a measurement whenever it has reserved so many more bytes. So an idle member need not poll.
+/// A thread requests a new measurement each time it has reserved this many bytes. So an idle member need not poll.
 const REPORTED_BYTES: usize = 1 << 20;
 
 thread_local! {
+    /// The bytes that this thread has reserved since it last requested a measurement.
     static UNREPORTED: Cell<usize> = const { Cell::new(0) };
 }
 
+/// The estimate of free memory that all pools of a budget share.
 #[derive(Default)]
 pub(crate) struct Gauge {
     /// The bytes by which the process may grow until it reaches the mark. Negative above it.
@@ -21,11 +23,12 @@ pub(crate) struct Gauge {
     pub(crate) promised: AtomicIsize,
     /// Whether the process is so close to its limit that connections have no allowance.
     pub(crate) is_critical: AtomicBool,
+    /// Notified when the process should be measured again.
     pub(crate) stale: Notify,
 }
 
 impl Gauge {
-    /// Whether `bytes` can be promised. Promises leave as much free as they take, since memory that cannot wait needs room too.
+    /// Whether `bytes` can be promised. Existing promises count twice, which keeps room for the resources that cannot wait.
     pub(crate) fn can_promise(&self, bytes: usize) -> bool {
         self.has(bytes.saturating_add(2 * self.promised.load(Relaxed).max(0) as usize))
     }
@@ -35,6 +38,7 @@ impl Gauge {
         usize::try_from(self.free.load(Relaxed)).is_ok_and(|free| bytes <= free)
     }
 
+    /// Counts a reservation, or a release if `bytes` is negative. A promise is memory that is not allocated yet.
     pub(crate) fn add(&self, bytes: isize, is_promise: bool) {
         match is_promise {
             true => self.promised.fetch_add(bytes, Relaxed),
@@ -43,6 +47,7 @@ impl Gauge {
         self.note_growth(bytes.max(0) as usize);
     }
 
+    /// Counts newly reserved bytes, and requests a measurement after [`REPORTED_BYTES`].
     pub(crate) fn note_growth(&self, bytes: usize) {
         match UNREPORTED.take().saturating_add(bytes) {
             unreported @ ..REPORTED_BYTES => UNREPORTED.set(unreported),

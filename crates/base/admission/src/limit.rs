@@ -1,4 +1,4 @@
-//! `--memory-limit`: the memory of the process, and its division.
+//! Determines the memory limit of the process (`--memory-limit`), and divides it among buffers and caches.
 
 use std::path::Path;
 
@@ -16,7 +16,7 @@ pub enum MemoryLimit {
     /// Nine tenths of the [`system_limit`].
     #[default]
     Auto,
-    /// So many bytes.
+    /// A fixed number of bytes.
     Bytes(usize),
     /// No limit: work in flight never waits for memory.
     Off,
@@ -62,8 +62,7 @@ pub fn system_limit(read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
     groups.lines().filter_map(|line| group_limit(line, &read)).chain(machine).min()
 }
 
-/// The lowest limit for a line of `/proc/self/cgroup`: of the group and of all above it. A container may see its own group as the
-/// root. Then only v1 shows the limit of the groups above, in `memory.stat`.
+/// The lowest memory limit of the cgroup in a line of `/proc/self/cgroup`, and of all its ancestors. A container may see its own cgroup as the root. In that case only cgroup v1 shows the ancestors' limit, in `memory.stat`.
 fn group_limit(line: &str, read: &dyn Fn(&Path) -> Option<String>) -> Option<usize> {
     let (root, names, stat, group): (_, &[&str], _, _) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
         [_, "", group] => ("/sys/fs/cgroup", &["memory.max", "memory.high"], None, group),
@@ -75,26 +74,24 @@ fn group_limit(line: &str, read: &dyn Fn(&Path) -> Option<String>) -> Option<usi
     let groups = Path::new(group.trim_start_matches('/')).ancestors();
     let files =
         |name: &'static str| groups.filter_map(move |group| read(&Path::new(root).join(group).join(name)));
-    // Only the innermost group's, because the kernel sums the statistics of all groups below one.
+    // Read only the innermost cgroup's `memory.stat`: for an outer one, the kernel would sum the statistics of all its descendants.
     let stat = stat.and_then(|name| files(name).next()).unwrap_or_default();
     let inherited = stat.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
     let limits = names.iter().flat_map(|name| files(name)).chain(inherited.map(str::to_owned));
-    // "max" is no number, and a limit that is not set in v1 is above the memory of any machine.
+    // An unset limit has no effect: v2's "max" does not parse, and v1's value exceeds the memory of any machine.
     limits.filter_map(|limit| limit.trim().parse().ok()).min()
 }
 
 /// The division of a memory limit, in bytes. The rest is for the index, leases and connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shares {
-    /// What requests and responses should have at least. They may use all that is free, but one decoded request only this much.
+    /// The memory that is planned for requests and responses. Together they may use all free memory, but a single decoded request only this much.
     pub in_flight: usize,
     /// Applied changes that are not flushed.
     pub write_buffer: usize,
-    /// Raft's log in memory, and the messages that wait for other members. A replica has neither, and requests so much ahead.
+    /// The Raft log in memory, and the messages that wait for other members. A replica has neither, and uses this share for the entries that it requests ahead.
     pub log: usize,
-    /// redb's page cache. Puts fill it with the pages that they write, so it is part of the memory of every busy member. Other
-    /// pages are read from the system's file cache: with half of the maximum, lists of 500 small keys need a fifth more CPU time,
-    /// and with twice as much no less.
+    /// redb's page cache. Puts fill it with the pages that they write, so every busy member uses all of it. Other pages are read from the system's file cache. The maximum was measured with lists of 500 small keys: half of it costs a fifth more CPU time, and doubling it saves none.
     pub cache: usize,
     /// The cache for the records of single keys. It gets what the page cache leaves of 1/32 of the limit.
     pub records: usize,
@@ -103,7 +100,7 @@ pub struct Shares {
 }
 
 impl Shares {
-    /// The shares of a limit. Those for work have a maximum, because more would make nothing faster.
+    /// Divides a limit. Each share has a maximum, because more memory would make nothing faster.
     pub fn of(limit: Option<usize>) -> Shares {
         let share = |part: usize, most: usize| limit.map_or(most, |limit| most.min(limit / part));
         let unlimited_or = |most: usize| if limit.is_some() { most } else { usize::MAX / 4 };
@@ -131,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_as_other_programs_write_them() {
+    fn memory_limits_parse_with_binary_and_decimal_units() {
         let read = |text: &str| MemoryLimit::try_from(text.to_owned());
         for (text, bytes) in [
             ("256MiB", 256 * MIB),
@@ -176,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_that_is_advised_leaves_room_for_the_state() {
+    fn the_recommended_limit_leaves_room_for_the_state() {
         for state in [32 * MIB, 100 * MIB, 900 * MIB, 5_000 * MIB] {
             let limit = Shares::limit_for(state);
             let Shares { in_flight, write_buffer, log, cache, records, events } = Shares::of(Some(limit));

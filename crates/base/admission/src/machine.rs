@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn the_scarcest_resource_decides() {
+    fn thread_counts_follow_the_scarcest_resource() {
         // Cores, MiB and files; then shards, reserved files, threads at the start, and MiB of read-ahead.
         for ((cores, memory, files), expected) in [
             ((1, 64, 151), (1, 150, 4, 32)),

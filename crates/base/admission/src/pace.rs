@@ -15,12 +15,12 @@ use crate::pool::{Grant, Pool, Usage};
 /// The work between two polls, in keys visited: about a millisecond.
 const QUANTUM: usize = 20_000;
 
-/// Less work takes about as long as receiving its request, and needs no turn.
+/// Work that visits fewer keys than this lasts about as long as receiving its request, and needs no turn.
 pub const PACED_KEYS: usize = 256;
 
 struct Pacer {
     pool: Arc<Pool>,
-    /// The work since the last poll.
+    /// The grants for the work since the last poll of the sockets. Dropping them refills the pool.
     spent: Arc<Mutex<Vec<Grant>>>,
     is_refilling: Cell<bool>,
 }
@@ -68,7 +68,7 @@ impl Refill {
 
 impl Drop for Refill {
     fn drop(&mut self) {
-        // The thread may be ending.
+        // If the thread is exiting, its thread-local value may be gone.
         let _ = PACER.try_with(|pacer| pacer.is_refilling.set(false));
     }
 }

@@ -1,4 +1,6 @@
-//! One resource: how much of it is held, and whose turn is next.
+//! The pool of one resource: how much of it is held, and which waiting request is served next.
+//!
+//! Waiting requests are ordered by weighted fair queueing. A *flow* is the requests of one class on one connection. A *party* is a user, or the priority class. Parties get equal shares, and the flows of a party divide its share.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,15 +13,15 @@ use crate::budget::{Class, Client, Resource};
 use crate::connection::Connection;
 use crate::gauge::Gauge;
 
-/// [`Class::Priority`] takes turns like a user with so many times the share of another.
+/// The priority class gets this many times the share of one user.
 const PRIORITY_WEIGHT: u128 = 3;
 
 /// The state of a resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// How much there is. All resources that are counted in bytes share theirs.
+    /// The total amount. In a budget's report, all memory resources have the same capacity, which they share. Inside a pool, this is the floor.
     pub capacity: usize,
-    /// The part of it that is not granted now, because the process is short of memory.
+    /// The part of the capacity that is not granted now, because the process is short of memory.
     pub withheld: usize,
     /// How much is reserved.
     pub used: usize,
@@ -44,7 +46,7 @@ pub struct Waiting {
 
 pub(crate) struct Pool {
     resource: Resource,
-    /// None for turns.
+    /// The estimate of free memory. `None` for a resource that is not memory.
     gauge: Option<Arc<Gauge>>,
     state: Mutex<State>,
 }
@@ -55,24 +57,25 @@ type FlowId = (u64, Class);
 /// The place of a flow in the queue: the virtual time at which its turn would end, and its arrival.
 type Turn = (u128, u64);
 
-/// Those who share turns equally: each user, and [`Class::Priority`] as None.
+/// A party: a user's name, or `None` for [`Class::Priority`].
 type Party = Option<String>;
 
 /// Invariants: `turns` has one entry for each flow, each flow has waiters, and `parties` counts the flows.
 #[derive(Default)]
 struct State {
-    /// Its capacity is the floor: while less is held, any request is granted.
+    /// `usage.capacity` is the floor: while less is held, any request is granted.
     usage: Usage,
     flows: BTreeMap<FlowId, Flow>,
     turns: BTreeMap<Turn, FlowId>,
     parties: BTreeMap<Party, u128>,
     /// The virtual time: the cost that each waiting party would have been served in equal shares.
     now: u128,
+    /// The number of waiters so far, from which each gets its arrival number.
     arrivals: u64,
 }
 
 struct Flow {
-    /// By arrival.
+    /// The waiting requests, by arrival number.
     waiters: BTreeMap<u64, Waiter>,
     turn: Turn,
     party: Party,
@@ -81,17 +84,18 @@ struct Flow {
 struct Waiter {
     client: Client,
     amount: usize,
-    /// Its weight in the order of turns, in units that can be divided among many parties.
+    /// The request's cost in virtual time. It is scaled up, so that dividing it among many parties loses little precision.
     cost: u128,
     granted: oneshot::Sender<Grant>,
 }
 
-/// A part of a pool, which returns when this is dropped.
+/// An amount from a pool, which is released when this is dropped.
 pub(crate) struct Grant {
     pool: Arc<Pool>,
     connection: Connection,
     class: Class,
     pub(crate) amount: usize,
+    /// Whether the memory is reserved, but not allocated yet.
     is_promise: bool,
 }
 
@@ -110,18 +114,19 @@ impl Pool {
         self.state.lock().usage
     }
 
-    /// The memory that must be free for the request whose turn is next. An upload that is held back shows no shortage.
+    /// The memory that must be free to serve the request whose turn is next. For `Requests` this leaves out [`Pool::required_headroom`], because an upload that waits only for its own connection is no sign of a shortage.
     pub(crate) fn next_need(&self) -> Option<usize> {
         let state = self.state.lock();
         let (_, next) = state.first_waiters().next()?;
         let left =
-            if self.resource == Resource::Requests { 0 } else { self.left_free(&state.usage, &next.client) };
+            if self.resource == Resource::Requests { 0 } else { self.required_headroom(&state.usage, &next.client) };
         Some(next.amount.max(left))
     }
 
-    /// Memory stays held for as long as a link is slow. So a connection that holds some takes more only while this much is free for
-    /// those that hold none. Uploads gain little by running at once, and their memory is not in use yet, so they leave most.
-    fn left_free(&self, usage: &Usage, client: &Client) -> usize {
+    /// The bytes that must be free before this client's connection gets more of the resource.
+    ///
+    /// A slow link holds its memory for long, so a connection that holds some must leave room for connections that hold none. Uploads must leave the most room: they gain little by running concurrently, and their memory is not in use yet.
+    fn required_headroom(&self, usage: &Usage, client: &Client) -> usize {
         match self.resource {
             _ if client.connection.held(self.resource) == 0 => 0,
             Resource::Requests => usage.used.saturating_mul(10),
@@ -129,9 +134,9 @@ impl Pool {
         }
     }
 
-    /// Whether a request waits for its own connection.
+    /// Whether a request must wait because its own connection holds too much (see [`Pool::required_headroom`]).
     fn is_held_back(&self, usage: &Usage, client: &Client) -> bool {
-        let left = self.left_free(usage, client);
+        let left = self.required_headroom(usage, client);
         left > 0 && usage.used >= usage.capacity && self.gauge.as_ref().is_some_and(|gauge| !gauge.has(left))
     }
 
@@ -144,7 +149,7 @@ impl Pool {
         self.state.lock().flows.values().filter_map(of).collect()
     }
 
-    /// The rule of all pools: a request fits below the floor, and in memory that is free.
+    /// Whether a request can be granted: either the pool is below its floor, or enough memory is free.
     pub(crate) fn fits(&self, usage: &Usage, client: &Client, amount: usize) -> bool {
         let is_free = |gauge: &Arc<Gauge>| match self.resource.waits() {
             true => gauge.can_promise(amount) && !self.is_held_back(usage, client),
@@ -153,22 +158,22 @@ impl Pool {
         usage.used < usage.capacity || self.gauge.as_ref().is_some_and(is_free)
     }
 
-    /// Grants `amount` if `may` agrees.
+    /// Grants `amount` at once if the predicate `is_allowed` returns true.
     pub(crate) fn grant_if(
         self: &Arc<Self>,
         client: &Client,
         amount: usize,
-        may: impl FnOnce(&mut Usage) -> bool,
+        is_allowed: impl FnOnce(&mut Usage) -> bool,
     ) -> Option<Grant> {
         let mut state = self.state.lock();
-        may(&mut state.usage).then(|| self.take(&mut state, client, amount))
+        is_allowed(&mut state.usage).then(|| self.take(&mut state, client, amount))
     }
 
     /// Waits for a grant. Dropping the future leaves the queue.
     pub(crate) async fn grant(self: &Arc<Self>, client: &Client, amount: usize, cost: usize) -> Grant {
         let ((granted, grant), flow) = (oneshot::channel(), (client.connection.id(), client.class));
         let waiter = Waiter { client: client.clone(), amount, cost: (cost.max(1) as u128) << 16, granted };
-        let _place = Place { pool: self, flow, arrival: self.change(|state| state.enqueue(flow, waiter)) };
+        let _place = QueuePosition { pool: self, flow, arrival: self.change(|state| state.enqueue(flow, waiter)) };
         self.gauge.iter().for_each(|gauge| gauge.stale.notify_one());
         grant.await.expect("a waiter leaves the queue only with a grant, or with this future")
     }
@@ -195,7 +200,7 @@ impl Pool {
         while let Some(waiter) = self.next_to_serve(&state).and_then(|flow| state.pop(flow)) {
             served.push((self.take(&mut state, &waiter.client, waiter.amount), waiter.granted));
         }
-        // A grant that its waiter no longer wants is dropped here, which takes the lock.
+        // Unlock first. If a waiter has left, sending fails and drops the grant, which locks the state.
         drop(state);
         for (grant, granted) in served {
             let _ = granted.send(grant);
@@ -266,13 +271,13 @@ impl State {
 }
 
 /// The place of a waiter in the queue.
-struct Place<'a> {
+struct QueuePosition<'a> {
     pool: &'a Arc<Pool>,
     flow: FlowId,
     arrival: u64,
 }
 
-impl Drop for Place<'_> {
+impl Drop for QueuePosition<'_> {
     fn drop(&mut self) {
         self.pool.change(|state| state.cancel(self.flow, self.arrival));
     }

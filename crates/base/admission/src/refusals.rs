@@ -14,11 +14,11 @@ const CONNECTIONS: usize = 64;
 pub struct Refused {
     /// The address of the client.
     pub address: String,
-    /// Its user; empty if there is none or it was not known yet.
+    /// The client's user; empty if there is none or it was not known yet.
     pub user: String,
     /// The number of requests.
     pub requests: u64,
-    /// The calls of [`Refusals::tick`] since the last one.
+    /// The number of calls of [`Refusals::tick`] since this connection's last refusal.
     age: u32,
 }
 
@@ -41,7 +41,7 @@ impl Refusals {
         all.truncate(CONNECTIONS);
     }
 
-    /// Marks the end of an interval, and forgets the connections without a refusal in the last `kept` ones.
+    /// Marks the end of an interval, and forgets the connections that had no refusal in the last `kept` intervals.
     pub fn tick(&self, kept: u32) {
         self.0.lock().retain_mut(|one| {
             one.age += 1;

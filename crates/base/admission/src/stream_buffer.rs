@@ -1,4 +1,4 @@
-//! The receive buffer of a stream of requests, such as a watch stream or a WebSocket.
+//! Counts the receive buffer of a long-lived stream, such as a watch stream or a WebSocket, against the memory budget.
 
 use crate::budget::{Budget, Class, Client, Overloaded, Permit};
 use crate::connection::Connection;
@@ -19,7 +19,8 @@ pub struct StreamBuffer {
     client: Client,
     permit: Permit,
     /// The memory of the stream without messages.
-    own: usize,
+    overhead: usize,
+    /// The length of the longest message that the permit covers.
     longest: usize,
 }
 
@@ -28,29 +29,29 @@ impl StreamBuffer {
     pub fn new(budget: &Budget, connection: Option<&Connection>) -> StreamBuffer {
         let connection = connection.cloned().unwrap_or_else(|| Connection::new(String::new()));
         let client = Client { connection, user: String::new(), class: Class::Normal };
-        StreamBuffer { budget: budget.clone(), client, permit: Permit::default(), own: 0, longest: SHORT }
+        StreamBuffer { budget: budget.clone(), client, permit: Permit::default(), overhead: 0, longest: SHORT }
     }
 
-    /// Counts the stream apart from the watchers of its connection, so that those do not displace it. Call it first.
+    /// Counts the stream in the priority class, so that the watchers of its connection cannot use up its allowance. Call this before the other methods.
     pub fn with_priority(mut self) -> StreamBuffer {
         self.client.class = Class::Priority;
         self
     }
 
-    /// Also reserves the memory of an open stream without messages, for a kind of which one connection may have many.
+    /// Also reserves the fixed overhead of a watch stream. Use it for kinds of streams of which one connection may open many.
     ///
     /// # Errors
     /// The budget has no room. The stream must end.
     pub fn with_stream(self) -> Result<StreamBuffer, Overloaded> {
-        self.with_own(STREAM_BYTES)
+        self.with_overhead(STREAM_BYTES)
     }
 
-    /// The same for a stream that occupies so many bytes.
+    /// Like [`StreamBuffer::with_stream`], with an overhead of `bytes`.
     ///
     /// # Errors
     /// The budget has no room. The stream must end.
-    pub fn with_own(mut self, bytes: usize) -> Result<StreamBuffer, Overloaded> {
-        self.own = bytes;
+    pub fn with_overhead(mut self, bytes: usize) -> Result<StreamBuffer, Overloaded> {
+        self.overhead = bytes;
         self.budget.hold_watchers(&self.client, &mut self.permit, bytes).map(|()| self)
     }
 
@@ -60,7 +61,7 @@ impl StreamBuffer {
     /// The budget has no room. The stream must end.
     pub fn fit(&mut self, message: usize) -> Result<(), Overloaded> {
         if message > self.longest {
-            self.budget.hold_watchers(&self.client, &mut self.permit, self.own + COPIES * message)?;
+            self.budget.hold_watchers(&self.client, &mut self.permit, self.overhead + COPIES * message)?;
             self.longest = message;
         }
         Ok(())

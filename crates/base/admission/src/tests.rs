@@ -38,7 +38,7 @@ fn fill(budget: &Budget, resource: Resource, client: &Client) -> Vec<Permit> {
 }
 
 #[test]
-fn one_connection_may_use_all_that_is_free_and_each_resource_keeps_its_floor() {
+fn one_connection_may_use_all_free_memory_but_not_the_floors() {
     let (budget, proxy) = (budget(Mode::Enforce, 32), client(""));
     let held = [Resource::Watchers, Resource::Calls, Resource::Parts].map(|one| fill(&budget, one, &proxy));
     assert_eq!(held.each_ref().map(Vec::len), [138, 4, 4]);
@@ -48,7 +48,7 @@ fn one_connection_may_use_all_that_is_free_and_each_resource_keeps_its_floor() {
 }
 
 #[test]
-fn modest_clients_and_renewals_are_served_while_memory_is_short() {
+fn small_requests_and_renewals_are_served_while_memory_is_short() {
     let (budget, heavy) = (budget(Mode::Enforce, 200), client(""));
     let _held = [Resource::Watchers, Resource::Parts].map(|one| fill(&budget, one, &heavy));
     let stream = |client: &Client| StreamBuffer::new(&budget, Some(&client.connection));
@@ -68,7 +68,7 @@ fn modest_clients_and_renewals_are_served_while_memory_is_short() {
 }
 
 #[test]
-fn a_flood_close_to_the_limit_leaves_each_other_connection_one_short_call() {
+fn critical_memory_still_admits_one_short_call_per_connection() {
     let (budget, heavy, modest) = (budget(Mode::Enforce, 230), client(""), client(""));
     let _held = fill(&budget, Resource::Calls, &heavy);
     let call = |client| budget.charge(Resource::Calls, client, 5_000);
@@ -122,7 +122,7 @@ fn connections_with_slow_links_leave_room_for_others() {
 }
 
 #[test]
-fn a_stream_holds_its_longest_message() {
+fn a_stream_reserves_memory_for_its_longest_message() {
     let budget = budget(Mode::Enforce, 158);
     let used = || budget.usage(Resource::Watchers).used;
     let mut buffer = StreamBuffer::new(&budget, None);
@@ -171,7 +171,7 @@ fn turns_are_shared_by_user_then_by_connection_and_weighted_by_cost() {
 }
 
 #[test]
-fn report_counts_what_would_wait_and_off_counts_nothing() {
+fn report_mode_counts_delays_and_off_mode_counts_nothing() {
     let (report, off) = (budget(Mode::Report, 32), budget(Mode::Off, 32));
     let _held = [&report, &off].map(|budget| fill(budget, Resource::Responses, &client("")));
     let usage = report.usage(Resource::Responses);
@@ -198,7 +198,7 @@ fn a_cheap_turn_does_not_wait_for_a_round_of_expensive_ones() {
 }
 
 #[test]
-fn writes_share_the_log_by_their_keys_and_a_long_one_runs_alone() {
+fn writes_are_admitted_by_key_count_and_the_longest_run_alone() {
     let (budget, many) = (budget(Mode::Enforce, 0), client(""));
     let write = |client: &Client, keys| turn(&budget, Resource::Writes, client, keys);
     let short: Vec<Permit> = std::iter::from_fn(|| write(&many, 10_000).ok()).take(100).collect();

@@ -1,7 +1,8 @@
 //! The table of all HTTP routes of a member, and who may call each.
 //!
-//! What the client port would refuse a caller, no route that Cairn has added gives that caller. etcd's own peer routes keep etcd's
-//! rules, so that members never lose each other.
+//! A route that Cairn has added never gives a caller anything that the client port would refuse that caller. etcd's own peer routes keep etcd's rules, so that members can always reach each other.
+//!
+//! A *peer* is a caller that has signed its request with the *cluster secret*, which members and replicas share, or that has a peer's certificate. The client port *demands a credential* if authentication is on, or if it requires client certificates.
 //!
 //! The routers match on [`Route`], so a path without a row is not served. [`decide`] is the only place that weighs credentials.
 //! The RPCs of the client port have their own table, [`crate::Method`].
@@ -20,22 +21,21 @@ pub enum Port {
 /// Who may call a route, among those whom the port's TLS handshake accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// Everybody.
+    /// Any caller.
     Open,
-    /// It carries RPCs, which [`crate::Method::requirement`] decides.
+    /// The route carries RPCs, and [`crate::Method::requirement`] decides about each.
     Rpc,
-    /// Everybody, but the names of tenants only for a caller who could list them.
+    /// Any caller, but the names of tenants are included only for a caller that could list them at the client port.
     Metrics,
-    /// Everybody until the members require signatures. It is for etcd's routes, and for those that give no more than they do: IDs,
-    /// checksums, timings, and what Raft's messages can do.
+    /// Any caller, until the members require signatures. This rule is for etcd's routes, and for routes that expose no more than etcd's do: IDs, checksums, timings, and the effects of Raft messages.
     Members,
     /// Like `Members`, but only peers while the client port demands a credential.
     Guarded,
-    /// Like `Guarded`, or root's token where that is all that the client port demands.
+    /// Like `Guarded`, but root's token is accepted too, unless the client port requires certificates.
     Report,
-    /// Like `Guarded`, and only with the secret if there is one.
+    /// If the member has a cluster secret, only callers that sign with it. Otherwise like `Guarded`.
     Repair,
-    /// Like `Repair`. Others may only take a place that `member add` has made for them.
+    /// Like `Repair`, but any other caller may still join as a member that `member add` has already added.
     Join,
     /// Only peers.
     Replica,
@@ -57,7 +57,7 @@ macro_rules! routes {
     };
 }
 
-// A path that ends with a slash covers all below it. The first row that fits counts.
+// Each row has the name, the port, the rule and the paths. A path that ends with a slash covers all paths below it. The first matching row applies.
 routes! {
     Gateway           Client   Rpc      "/v3/" | "/v3beta/";
     ConsoleApi        Client   Rpc      "/console/api/";
@@ -70,7 +70,7 @@ routes! {
     Probes            Metrics  Open     "/livez" | "/livez/" | "/readyz" | "/readyz/";
     Metrics           Metrics  Metrics  "/metrics";
 
-    // etcd's.
+    // etcd's peer routes.
     Probing           Peer     Open     "/raft/probing";
     Members           Peer     Open     "/members";
     Version           Peer     Open     "/version";
@@ -83,7 +83,7 @@ routes! {
     Leases            Peer     Members  "/leases";
     LeasesInternal    Peer     Members  "/leases/internal";
 
-    // Cairn's.
+    // The peer routes that Cairn adds.
     Sending           Peer     Open     "/raft/sending/";
     Condition         Peer     Open     "/members/condition";
     SnapshotPairs     Peer     Members  "/raft/snapshot-pairs";
@@ -111,18 +111,18 @@ impl Route {
         Self::ALL.iter().copied().find(|route| route.is_at(port) && route.paths().iter().any(fits))
     }
 
-    /// Whether this port has it.
+    /// Whether `port` serves this route.
     pub fn is_at(self, port: Port) -> bool {
         let own = Self::ROWS[self as usize].0;
         own == port || (own, port) == (Port::Metrics, Port::Client)
     }
 
-    /// Who may call it.
+    /// The rule for who may call this route.
     pub const fn rule(self) -> Rule {
         Self::ROWS[self as usize].1
     }
 
-    /// All its paths.
+    /// All paths of this route.
     pub const fn paths(self) -> &'static [&'static str] {
         Self::ROWS[self as usize].2
     }
@@ -141,16 +141,16 @@ impl Route {
 /// A certificate that a port has verified.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Certificate {
-    /// There is none.
+    /// The caller has presented no certificate.
     #[default]
     None,
-    /// It is a client's, or could be.
+    /// A client's certificate, or one that cannot be distinguished from a client's.
     Client,
-    /// It is a peer's.
+    /// A peer's certificate.
     Peer,
 }
 
-/// What a caller has shown.
+/// The credentials that a caller has presented.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     /// The request is signed with the cluster secret.
@@ -162,7 +162,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Whether it has a peer's credential.
+    /// Whether the caller has a peer's credential: a signature or a certificate.
     pub fn is_peer(self) -> bool {
         self.is_signed || self.certificate == Certificate::Peer
     }
@@ -181,14 +181,14 @@ pub struct Policy {
     pub publishes_tenants: bool,
 }
 
-/// The answer of the table. A reason names what the caller lacks, and the next step.
+/// The result of [`decide`]. Each string names the credential that the caller lacks, and the next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum AccessDecision {
     /// The request is served.
     Serve,
-    /// It is served only as far as its [`Rule`] says.
+    /// The request is served in part, as [`Rule::Metrics`] and [`Rule::Join`] describe.
     Limit(&'static str),
-    /// It is refused.
+    /// The request is refused.
     Refuse(&'static str),
 }
 
@@ -201,8 +201,8 @@ const CLIENTS_CERTIFICATE: &str = "one CA signs for clients and peers, and this 
     members and this machine the same ETCD_CLUSTER_SECRET";
 const NO_TENANT_NAMES: &str = "the names of tenants need --metrics-tenant-names";
 
-/// Decides a request that has the signature that [`Route::needs_signature`] asks for.
-pub fn decide(route: Route, caller: Caller, policy: Policy) -> Verdict {
+/// Decides whether a request is served. The caller must already have checked the signature, if [`Route::needs_signature`] requires one.
+pub fn decide(route: Route, caller: Caller, policy: Policy) -> AccessDecision {
     let is_closed = policy.has_users || policy.has_client_certificates;
     let no_peer = (!caller.is_peer()).then_some(match caller.certificate {
         Certificate::Client => CLIENTS_CERTIFICATE,
@@ -212,22 +212,22 @@ pub fn decide(route: Route, caller: Caller, policy: Policy) -> Verdict {
         true => (!caller.is_signed).then_some(NO_SECRET),
         false => no_peer.filter(|_| is_closed),
     };
-    let refuse = |reason: Option<&'static str>| reason.map_or(Verdict::Serve, Verdict::Refuse);
+    let refuse = |reason: Option<&'static str>| reason.map_or(AccessDecision::Serve, AccessDecision::Refuse);
     match route.rule() {
-        Rule::Open | Rule::Rpc | Rule::Members => Verdict::Serve,
+        Rule::Open | Rule::Rpc | Rule::Members => AccessDecision::Serve,
         Rule::Metrics => {
             let has_certificate = caller.certificate != Certificate::None;
             let could_list = !policy.has_users && (has_certificate || !policy.has_client_certificates);
             if could_list || policy.publishes_tenants {
-                Verdict::Serve
+                AccessDecision::Serve
             } else {
-                Verdict::Limit(NO_TENANT_NAMES)
+                AccessDecision::Limit(NO_TENANT_NAMES)
             }
         }
-        Rule::Report if caller.is_root && !policy.has_client_certificates => Verdict::Serve,
+        Rule::Report if caller.is_root && !policy.has_client_certificates => AccessDecision::Serve,
         Rule::Guarded | Rule::Report => refuse(no_peer.filter(|_| is_closed)),
         Rule::Repair => refuse(not_admitted),
-        Rule::Join => not_admitted.map_or(Verdict::Serve, Verdict::Limit),
+        Rule::Join => not_admitted.map_or(AccessDecision::Serve, AccessDecision::Limit),
         Rule::Replica => refuse(no_peer),
     }
 }

@@ -1,4 +1,6 @@
 //! Adds up the measurements of a process ([`Activity`]), in bounded memory. [`crate::slowness`] draws conclusions from them.
+//!
+//! Notable requests are summed in *groups*. Each group has a [`Reason`] for being recorded, such as a failure or a large list. The *heaviest* group has the highest [`RequestGroup::weight`].
 
 use std::fmt;
 use std::time::Duration;
@@ -6,10 +8,10 @@ use std::time::Duration;
 use crate::cairnpb::request_group::Reason;
 use crate::cairnpb::{Activity, LinkActivity, RequestGroup, Requester, Stages, TimedRequest};
 
-/// A request is slow from this time on. A healthy cluster in one data center needs a few milliseconds.
+/// A request that lasts at least this long is slow. A healthy cluster in one data center needs a few milliseconds.
 pub const SLOW_REQUEST: Duration = Duration::from_millis(25);
 
-/// The length of the windows in which causes are looked for, so that a short incident is found in a long period too.
+/// Measurements are analyzed in windows of this length, so that a long quiet period does not hide a short incident.
 pub const WINDOW: Duration = Duration::from_secs(30);
 
 /// For how long a process remembers its activity.
@@ -122,14 +124,14 @@ impl RequestGroup {
         }
     }
 
-    /// Adds an equal group. The heavier of the two supplies the fields in which they may differ.
+    /// Adds a group with the same identity. Fields in which the two may differ, such as the example key, come from the heavier one.
     pub fn add(&mut self, mut other: RequestGroup) {
         if other.weight() > self.weight() {
             std::mem::swap(self, &mut other);
         }
         self.requests += other.requests;
         self.bytes += other.bytes;
-        // The time for which a client has not read is a state, and no sum.
+        // For `Unread`, `seconds` is how long the client has not read so far, so adding two values would be wrong.
         if self.reason() != Reason::Unread {
             self.seconds += other.seconds;
         }
@@ -197,7 +199,7 @@ impl fmt::Display for Requester {
     }
 }
 
-/// A duration for people, such as `0.4 ms`, `310 ms` or `2.5 s`.
+/// A human-readable duration, such as `0.4 ms`, `310 ms` or `2.5 s`.
 pub fn shown_duration(seconds: f64) -> String {
     match seconds {
         ..0.009_95 => format!("{:.1} ms", seconds * 1e3),
@@ -220,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_heavy_client_stays_one_group_across_its_connections_and_among_many_others() {
+    fn a_heavy_client_stays_one_group_across_connections() {
         let mut sum = Activity::default();
         for round in 0..1_000 {
             let groups = vec![

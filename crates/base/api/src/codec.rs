@@ -1,4 +1,4 @@
-//! How the messages of calls are encoded and decoded, with small buffers.
+//! A protobuf codec for tonic with small initial buffers.
 
 use std::marker::PhantomData;
 
@@ -6,13 +6,12 @@ use prost::Message;
 use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
-/// The buffers of a call, one for each direction. tonic allocates them when the call begins, and an open stream keeps them:
-/// with its default of 8 KiB they would be most of what an open call costs. They grow with a message.
+/// The size of a call's buffers, one for each direction. tonic allocates them when the call begins, and an open stream keeps them. With tonic's default of 8 KiB they would be most of the memory of an open call. They grow to fit a message.
 pub fn buffers() -> BufferSettings {
     BufferSettings::new(512, 32 * 1024)
 }
 
-/// Writes and reads messages by prost.
+/// Encodes messages of type `T` and decodes messages of type `U`, with prost.
 pub struct MessageCodec<T, U>(PhantomData<(T, U)>);
 
 impl<T, U> Default for MessageCodec<T, U> {

@@ -1,7 +1,6 @@
 //! Metadata of `Maintenance/Status`, with which a command checks an endpoint in one call.
 //!
-//! If a request has [`HEADER`], the member first runs a read round. Its response has that header only if a quorum has confirmed
-//! that the member is up to date, and the member has found no damage in its data. etcd ignores it.
+//! If a request has [`HEADER`], the member first runs a ReadIndex round. Its response has that header only if a quorum has confirmed that the member is up to date, and the member has found no damage in its data. etcd ignores the header.
 
 use std::fmt;
 
@@ -11,14 +10,14 @@ pub const HEADER: &str = "cairn-confirmation";
 /// The value of [`HEADER`] in a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Confirmation {
-    /// The random number of the leader's process, or 0 if it is unknown. No two clusters share it, even if they have the same ID.
+    /// A random ID that the leader's process has drawn, or 0 if it is unknown. It distinguishes two clusters that have the same cluster ID.
     pub leader_process: u64,
     /// Whether the caller may use the RPCs that need the role root.
     pub is_root: bool,
 }
 
 impl Confirmation {
-    /// Reads the value. Later releases may append words.
+    /// Parses the header's value. Further words are ignored, so that later releases can append some.
     pub fn parse(text: &str) -> Option<Confirmation> {
         let mut words = text.split(' ');
         let leader_process = u64::from_str_radix(words.next()?, 16).ok()?;

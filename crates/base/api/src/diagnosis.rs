@@ -1,7 +1,6 @@
 //! Turns the reports of all members into the list that `cairn status` and the console display.
 //!
-//! [`all`] has every [problem](crate::problems): those that members and replicas report, and those that only a comparison of their
-//! reports shows. [`causes`] groups them for display. Both decide by a problem's name and subject. Only `etcd` reads sentences.
+//! [`all`] returns every [problem](crate::problems): those that members and replicas report, and those that only a comparison of their reports shows. [`causes`] groups them for display. Both use a problem's name and *subject*, which is the member, replica, tenant or job that it is about. Only the module `etcd` parses message texts, because etcd reports no named problems.
 //!
 //! A problem about another process is listed under that process, and not under those that report it: see [`subjects`].
 
@@ -19,41 +18,41 @@ pub use subject::subjects;
 use crate::cairnpb::{OverviewResponse, Peer, Problem, Tenant};
 use crate::problems::Kind;
 
-/// What is known about a member, or about a replica that was asked.
+/// What is known about a member, or about a replica that was queried.
 #[derive(Clone, Copy, Debug)]
 pub struct Report<'a> {
-    /// Its ID.
+    /// The ID of the member or replica.
     pub id: u64,
-    /// Its name, or its ID in hexadecimal if it has never started.
+    /// The name, or the ID in hexadecimal if the member has never started.
     pub name: &'a str,
-    /// As in the member list.
+    /// The peer URLs from the member list.
     pub peer_urls: &'a [String],
-    /// Its overview, or why there is none.
-    pub said: Result<&'a OverviewResponse, &'a str>,
-    /// Whether it has responded, if only to refuse its overview.
+    /// The overview that the process has returned, or the reason why there is none.
+    pub overview: Result<&'a OverviewResponse, &'a str>,
+    /// Whether the process has responded at all, even with an error.
     pub is_reachable: bool,
 }
 
 impl Report<'_> {
-    /// What the others report about their connections to it.
+    /// What the other members report about their connections to this one.
     fn views<'a>(&self, reports: &[Report<'a>]) -> impl Iterator<Item = &'a Peer> {
         overviews(reports).flat_map(|one| &one.peers).filter(|peer| peer.id == self.id)
     }
 
-    /// Whether it has responded, or any member reaches it.
+    /// Whether this process has responded, or any member has a working link to it.
     pub fn is_up(&self, reports: &[Report]) -> bool {
         let is_reached = self.views(reports).any(|peer| peer.is_connected && !peer.has_bad_link);
-        self.said.is_ok() || self.is_reachable || is_reached
+        self.overview.is_ok() || self.is_reachable || is_reached
     }
 }
 
 fn overviews<'a>(reports: &[Report<'a>]) -> impl Iterator<Item = &'a OverviewResponse> {
-    reports.iter().filter_map(|report| report.said.ok())
+    reports.iter().filter_map(|report| report.overview.ok())
 }
 
 /// The name and the overview of the leader, if it has responded. A former leader that is cut off has an older term.
 pub fn leader<'a>(reports: &[Report<'a>]) -> Option<(&'a str, &'a OverviewResponse)> {
-    let named = reports.iter().filter_map(|report| Some((report.name, report.said.ok()?)));
+    let named = reports.iter().filter_map(|report| Some((report.name, report.overview.ok()?)));
     let leading = named.filter(|(_, one)| one.header.is_some_and(|header| header.member_id == one.leader));
     leading.max_by_key(|(_, one)| one.header.map(|header| header.raft_term))
 }
@@ -70,14 +69,13 @@ pub fn all<'a>(reports: &[Report<'a>]) -> Vec<(&'a str, Problem)> {
     found
 }
 
-/// The problems that belong in the entry of the member or replica `name`: those of which it is a subject, and those that it
-/// reports, unless their subjects have overviews of their own.
+/// The problems to list under the member or replica `name`. A problem is listed under its subjects. If none of them has returned an overview, it is listed under its reporter.
 pub fn filed_under(name: &str, reports: &[Report]) -> Vec<Problem> {
-    let has_overview = |name: &&str| reports.iter().any(|one| one.name == *name && one.said.is_ok());
+    let has_overview = |name: &&str| reports.iter().any(|one| one.name == *name && one.overview.is_ok());
     let mut found: Vec<Problem> = Vec::new();
     for (reporter, problem) in all(reports) {
-        let homes = Vec::from_iter(subjects(reporter, &problem, reports).into_iter().filter(has_overview));
-        let belongs = if homes.is_empty() { reporter == name } else { homes.contains(&name) };
+        let owners = Vec::from_iter(subjects(reporter, &problem, reports).into_iter().filter(has_overview));
+        let belongs = if owners.is_empty() { reporter == name } else { owners.contains(&name) };
         if belongs && found.iter().all(|known| (&known.name, &known.text) != (&problem.name, &problem.text)) {
             found.push(problem);
         }
@@ -86,13 +84,13 @@ pub fn filed_under(name: &str, reports: &[Report]) -> Vec<Problem> {
     found
 }
 
-/// The problems that one of `reports` shows.
+/// The problems of the process that sent `report`, refined and extended by comparing it with all `reports`.
 fn of_member(report: &Report, reports: &[Report]) -> Vec<Problem> {
-    let Ok(own) = report.said else { return Vec::new() };
+    let Ok(own) = report.overview else { return Vec::new() };
     let mut found = if own.lists_problems { own.problems.clone() } else { etcd::problems(own) };
     let leader = leader(reports);
     for one in &mut found {
-        // A member cannot tell a peer that is down from a link that is cut.
+        // A member cannot distinguish a peer that is down from a link that is cut. If the peer is up, blame the link.
         if one.is(Kind::MemberDisconnected)
             && let Some(peer) = reports.iter().find(|peer| peer.name == one.subject && peer.is_up(reports))
         {
@@ -123,17 +121,18 @@ fn of_member(report: &Report, reports: &[Report]) -> Vec<Problem> {
     let revoked = own.certificates.as_ref().and_then(|all| all.revoked);
     found.extend(lacks_revocations(revoked, most_revoked(reports)));
     let alike = overviews(reports).filter(|one| one.is_replica == own.is_replica);
-    found.extend(disagreement(own, alike).map(|text| Kind::TenantRulesDiffer.with(text)));
+    found.extend(tenant_disagreement(own, alike).map(|text| Kind::TenantRulesDiffer.with(text)));
     found
 }
 
+/// Replaces the text and the next step of a problem, and resets its command.
 fn reword(problem: &mut Problem, fact: &str, next_step: String) {
     problem.text = format!("{fact} {next_step}");
     problem.next_step = next_step;
     "cairn status".clone_into(&mut problem.command);
 }
 
-/// For example `m1, m2 and m3`.
+/// Joins names for a sentence, as in `m1, m2 and m3`.
 fn listed(names: &[&str]) -> String {
     match names {
         [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
@@ -141,6 +140,7 @@ fn listed(names: &[&str]) -> String {
     }
 }
 
+/// The first connection error in these reports about a peer.
 fn dial_failure<'a>(views: impl Iterator<Item = &'a Peer>) -> Option<&'a str> {
     views.map(|peer| peer.dial_failure.as_str()).find(|error| !error.is_empty())
 }
@@ -152,7 +152,7 @@ pub fn most_revoked(reports: &[Report]) -> u64 {
     of_members.chain(of_replicas).max().unwrap_or(0)
 }
 
-/// Judges a revocation list of `count` entries against the longest one.
+/// Returns a problem if a certificate revocation list has only `count` entries, while the longest list has `most`.
 pub fn lacks_revocations(count: Option<u64>, most: u64) -> Option<Problem> {
     let count = count.filter(|count| *count < most)?;
     Some(Kind::RevocationsDiffer.advise(format!(
@@ -160,8 +160,8 @@ pub fn lacks_revocations(count: Option<u64>, most: u64) -> Option<Problem> {
     )))
 }
 
-/// Describes a member that does not enforce the tenants' rules of the others, after a rollback to etcd with them switched on.
-fn disagreement<'a>(
+/// Describes how the member `own` fails to enforce the tenants of the other members, if it does. This happens after a member was rolled back to etcd while tenants were in use.
+fn tenant_disagreement<'a>(
     own: &OverviewResponse,
     mut all: impl Iterator<Item = &'a OverviewResponse>,
 ) -> Option<String> {

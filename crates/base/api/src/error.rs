@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-/// The refusal of a promotion that does not state its intent. `cairn replica promote` recognizes it, and asks on a terminal.
+/// The error for a replica's promotion that does not state whether it replaces the source cluster or copies it. `cairn replica promote` recognizes this text, and prompts the operator on a terminal.
 pub const INTENT_NEEDED: &str = "nothing was changed: the source cluster does not respond with a quorum. Add \
     --failover to replace that cluster, which then stops serving as soon as it reaches the new one. For a \
     drill, add --copy";
@@ -156,7 +156,7 @@ errors! {
     RoleNotFound, FailedPrecondition, "etcdserver: role name not found";
     /// A role without a name.
     RoleEmpty, InvalidArgument, "etcdserver: role name is empty";
-    /// A wrong user or password; which of the two is not said.
+    /// A wrong user or password; the error does not reveal which.
     AuthFailed, InvalidArgument, "etcdserver: authentication failed, invalid user ID or password";
     /// A grant without a permission in it.
     PermissionNotGiven, InvalidArgument, "etcdserver: permission not given";
@@ -176,7 +176,7 @@ errors! {
     AuthOldRevision, InvalidArgument, "etcdserver: revision of auth store is old";
     /// The member knows no leader.
     NoLeader, Unavailable, "etcdserver: no leader";
-    /// A call that only the leader answers reached another member.
+    /// A call that only the leader serves reached another member.
     NotLeader, FailedPrecondition, "etcdserver: not leader";
     /// The leader changed while the request was under way.
     LeaderChanged, Unavailable, "etcdserver: leader changed";
@@ -184,11 +184,11 @@ errors! {
     NotCapable, FailedPrecondition, "etcdserver: not capable";
     /// The member is shutting down.
     Stopped, Unavailable, "etcdserver: server stopped";
-    /// No answer in time; whether a write happened is unknown.
+    /// No result in time; whether a write happened is unknown.
     Timeout, Unavailable, "etcdserver: request timed out";
-    /// No answer in time, and a leader was lost shortly before.
+    /// No result in time, and a leader was lost shortly before.
     TimeoutDueToLeaderFail, Unavailable, "etcdserver: request timed out, possibly due to previous leader failure";
-    /// No answer in time, and the connection to a quorum was lost.
+    /// No result in time, and the connection to a quorum was lost.
     TimeoutDueToConnectionLost, Unavailable, "etcdserver: request timed out, possibly due to connection lost";
     /// A linearizable read whose index was not applied in time.
     TimeoutWaitAppliedIndex, Unavailable, "etcdserver: request timed out, waiting for the applied index took too long";
@@ -196,7 +196,7 @@ errors! {
     Unhealthy, Unavailable, "etcdserver: unhealthy cluster";
     /// Writes are stopped because members disagree about the data.
     Corrupt, DataLoss, "etcdserver: corrupt cluster";
-    /// A learner does not answer this call.
+    /// A learner does not serve this call.
     NotSupportedForLearner, FailedPrecondition, "etcdserver: rpc not supported for learner";
     /// Leadership cannot move to that member.
     BadLeaderTransferee, FailedPrecondition, "etcdserver: bad leader transferee";
@@ -219,7 +219,7 @@ errors! {
 /// The only text of `Unavailable` after which etcd's Go client sends a write to its next endpoint. The request had no effect.
 pub const NOT_PROCESSED: &str = "there is no connection available";
 
-/// The metadata that marks a write without effect, such as one that gets [`NOT_PROCESSED`], and says why it had none.
+/// The metadata that marks a write without effect, such as one that gets [`NOT_PROCESSED`], and gives the reason.
 pub const REASON_HEADER: &str = "cairn-reason";
 
 impl fmt::Display for Error {

@@ -15,7 +15,7 @@ pub fn human_size(bytes: u64) -> String {
     if value < 10.0 { format!("{value:.1} {}", units[unit]) } else { format!("{value:.0} {}", units[unit]) }
 }
 
-/// A number of bytes with a binary unit, for what only Cairn prints.
+/// A number of bytes with a binary unit, for output that need not match etcd's.
 pub fn binary_size(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let (mut value, mut unit) = (bytes as f64, 0);
@@ -32,7 +32,7 @@ mod tests {
     use super::{binary_size, human_size};
 
     #[test]
-    fn binary_sizes_have_one_digit_behind_the_point() {
+    fn binary_sizes_have_one_decimal_place() {
         for (bytes, text) in [
             (0, "0 B"),
             (1_023, "1023 B"),

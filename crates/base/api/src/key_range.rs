@@ -20,7 +20,7 @@ use bytes::Bytes;
 /// The smallest key, and the `range_end` of a range without end.
 const ZERO: &[u8] = &[0];
 
-/// The keys of a request: one, an interval, all from one on, or none.
+/// The keys that a request selects: a single key, an interval, all keys from a start key onwards, or none.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum KeyRange {
     /// Exactly this key.
@@ -29,7 +29,7 @@ pub enum KeyRange {
     Range {
         /// The first key that may be in the range.
         start: Bytes,
-        /// The first key that is not.
+        /// The first key after the range.
         end: Bytes,
     },
     /// Every key that is this one or greater.
@@ -137,7 +137,7 @@ impl RangeBounds<[u8]> for KeyRange {
 /// The `range_end` for all keys with a prefix, with the prefix as `key`.
 ///
 /// It is the prefix up to its last byte that is not 255, with that byte raised by one. If there is no such byte, no key sorts
-/// after those with the prefix, and the result is the single byte 0, which stands for no end.
+/// after those with the prefix, and the result is the single byte 0, which means no upper bound.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     match prefix.iter().rposition(|&byte| byte != 0xff) {
         Some(last) => {

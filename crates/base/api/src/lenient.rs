@@ -14,7 +14,7 @@ enum Field {
     Number,
     Bytes,
     Text,
-    /// By its position in [`MESSAGES`].
+    /// A nested message, with its index in [`MESSAGES`].
     Message(usize),
 }
 
@@ -34,6 +34,7 @@ pub(crate) fn rewrite(data: &[u8], root: Root) -> Option<Vec<u8>> {
     message(data, root as usize, 2 * TXN_DEPTH_IN_LOG + 2)
 }
 
+/// Rewrites one message. `kind` is its index in [`MESSAGES`], and `depth` is how many more levels may be nested in it.
 fn message(mut data: &[u8], kind: usize, depth: usize) -> Option<Vec<u8>> {
     let mut rewritten = Vec::new();
     while !data.is_empty() {
@@ -63,7 +64,7 @@ fn message(mut data: &[u8], kind: usize, depth: usize) -> Option<Vec<u8>> {
     Some(rewritten)
 }
 
-/// Skips the value of an unknown field. Groups may be of any depth, and any end closes one.
+/// Skips the value of an unknown field with the wire type `wire`. As in etcd, groups (types 3 and 4) may nest to any depth, and an end tag closes the innermost group whatever its field number.
 fn skip(data: &mut &[u8], mut wire: u64) -> Option<()> {
     let mut groups = 0_usize;
     loop {
@@ -83,7 +84,7 @@ fn skip(data: &mut &[u8], mut wire: u64) -> Option<()> {
     }
 }
 
-/// A number of up to ten bytes, without its bits above the 64th.
+/// Reads a varint of up to ten bytes. Bits above the 64th are dropped.
 fn varint(data: &mut &[u8]) -> Option<u64> {
     let length = data.iter().take(10).position(|byte| *byte < 0x80)? + 1;
     Some(data.split_off(..length)?.iter().rev().fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f)))

@@ -1,8 +1,8 @@
 //! etcd's messages and services, its errors, and its key ranges.
 //!
-//! etcd 3.7.5 defines everything that clients and members exchange: packages, messages, field numbers, the paths of the
-//! methods, and the code and text of every error. This crate has these definitions and no logic, so that every crate can
-//! depend on it without depending on others.
+//! etcd 3.7.5 defines everything that clients and members exchange: packages, messages, field numbers, the paths of the methods, and the code and text of every error. This crate has these definitions, and the pure functions on them that the server and the commands must compute alike, such as [`diagnosis`] (`cairn status`) and [`slowness`] (`cairn slow`).
+//!
+//! Cairn adds a few terms. A *replica* is a server that copies a cluster and serves clients, but is not a member. A *process* is a member or a replica. An *overview* is the report of a process about itself, and a *problem* is a named fault in that report. A *tenant* is a key prefix with its own quota. The *console* is the built-in web interface.
 //!
 //! | definition                            | place                             | test                       |
 //! | ------------------------------------- | --------------------------------- | -------------------------- |

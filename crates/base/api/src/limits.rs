@@ -1,7 +1,7 @@
 //! Limits that several crates must agree on.
 //!
 //! An accepted request must be readable everywhere: in the log, by other members, in the store, in snapshots and in the
-//! answer. So the limits for clients are the strictest, and all later steps accept more.
+//! response. So the limits for clients are the strictest, and all later steps accept more.
 //!
 //! | limit                              | for clients             | for later steps                            |
 //! | ---------------------------------- | ----------------------- | ------------------------------------------ |
@@ -9,30 +9,29 @@
 //! | operations in a transaction        | `--max-txn-ops`         | any number                                 |
 //! | names of users and roles           | [`NAME_BYTES`]          | any length, but snapshots have the same limit |
 //! | an encoded request in the log      | `--max-request-bytes`   | 512 MiB in a peer's stream, more on disk   |
-//! | what a transaction reads           | [`TXN_ANSWER_BYTES`]    |                                            |
-//! | a client's message, unpacked       | the same and 512 KiB    |                                            |
+//! | what a transaction reads           | [`TXN_RESPONSE_BYTES`]    |                                            |
+//! | a client's message, unpacked       | `--max-request-bytes` plus 512 KiB |                                            |
 //! | indexes and terms                  |                         | `raft::NUMBER_LIMIT`                       |
 //!
 //! `apply::admit` checks proposals of other members before they enter the log.
 //!
 //! Keys and values have no limit of their own: stores and snapshots keep both as values, under their revision.
 //!
-//! # What outsiders can take
+//! # Bounds on untrusted input
 //!
-//! Outside input is bounded before it is trusted. On both ports a request is answered or cut off, memory stays within these
-//! bounds, and everybody else is served meanwhile (`tests/robustness`).
+//! Outside input is bounded before it is trusted. On the client port and the peer port, a request is either served or canceled, memory stays within these bounds, and all other clients are served meanwhile (`tests/robustness`).
 //!
 //! | what | bound | kept by |
 //! |---|---|---|
 //! | open connections | the limit of open files less 150, which the log, the store and peers keep | `tls/connection_limit.rs` |
 //! | the first bytes of a connection, the head of a request over HTTP/1.1 | 10 s; idle time between requests does not count | `transport/head_timeout.rs` |
 //! | metadata of a request | 16 MiB | `transport/http_limits.rs` |
-//! | the answer to a transaction | [`TXN_ANSWER_BYTES`] | `apply/lists.rs` |
+//! | the response to a transaction | [`TXN_RESPONSE_BYTES`] | `apply/lists.rs` |
 //! | streams of a connection | `--max-concurrent-streams`; each open one costs some 6 KiB | hyper, `grpc/codec.rs` |
 //! | long requests and responses, steps through history, requests that wait | the memory budget, and 128 KiB a connection | `admission`, `service/flow.rs` |
-//! | what a client has sent and is not taken up yet | 64 to 256 KiB a stream, 64 MiB a connection; frames below 256 bytes that cannot be joined with others count as so many | `transport/http_limits.rs`, `transport/join_frames.rs`, h2 |
+//! | what a client has sent and the server has not read yet | 64 to 256 KiB a stream, 64 MiB a connection; frames below 256 bytes that cannot be joined with others count as 256 bytes | `transport/http_limits.rs`, `transport/join_frames.rs`, h2 |
 //! | a JSON value, and a message on a WebSocket | twice a client's message | `web/json/split.rs`, `web/json/socket.rs` |
-//! | events that clients of a proxy have not taken yet; answers that it keeps | 1 MiB a watch, 128 MiB in all; 2,048 and 64 MiB | `proxy/watch/feed.rs`, `proxy/cache.rs` |
+//! | events that clients of a proxy have not read yet; responses that the proxy caches | 1 MiB a watch, 128 MiB in all; 2,048 responses and 64 MiB | `proxy/watch/feed.rs`, `proxy/cache.rs` |
 //! | a message that a peer posts; all that peers are posting | 64 MiB; 128 MiB | `peer/serve.rs`, `peer/budget.rs` |
 //! | peers outside of the cluster that are remembered | 128 | `peer/hub.rs` |
 //!
@@ -53,9 +52,8 @@ pub const TXN_STACK_BYTES: usize = 64 << 20;
 /// The longest name of a user or a role. They are keys in snapshots, which have this limit.
 pub const NAME_BYTES: usize = 32_768;
 
-/// The size that the response to a transaction may have. A short one may list the whole store very often, and every member
-/// selects those records, also when it replays the log.
-pub const TXN_ANSWER_BYTES: usize = 512 << 20;
+/// The largest response to a transaction, in bytes. A short transaction can list the whole store many times, and every member selects those records, also when it replays the log.
+pub const TXN_RESPONSE_BYTES: usize = 512 << 20;
 
 /// How long before its expiry a certificate is reported, in seconds.
 pub const CERTIFICATE_NOTICE: i64 = 30 * 86_400;

@@ -1,4 +1,4 @@
-//! Formats requests for the log as etcd does, with sizes in place of values, and without passwords and tokens.
+//! Formats requests for the server log as etcd does, with sizes in place of values, and without passwords and tokens.
 
 use std::fmt::Write as _;
 
@@ -54,7 +54,7 @@ fn quoted(bytes: &[u8]) -> String {
     text
 }
 
-/// A range.
+/// Formats a range request.
 pub fn range(request: &RangeRequest) -> String {
     let fields = Fields::default()
         .bytes("key", &request.key)
@@ -80,7 +80,7 @@ pub fn range(request: &RangeRequest) -> String {
         .0
 }
 
-/// A put, with the size of its value.
+/// Formats a put, with the size of its value.
 pub fn put(request: &PutRequest) -> String {
     Fields::default()
         .bytes("key", &request.key)
@@ -92,7 +92,7 @@ pub fn put(request: &PutRequest) -> String {
         .0
 }
 
-/// A deletion.
+/// Formats a deletion.
 pub fn delete_range(request: &DeleteRangeRequest) -> String {
     Fields::default()
         .bytes("key", &request.key)
@@ -101,12 +101,12 @@ pub fn delete_range(request: &DeleteRangeRequest) -> String {
         .0
 }
 
-/// A compaction.
+/// Formats a compaction.
 pub fn compaction(request: &CompactionRequest) -> String {
     Fields::default().number("revision", request.revision).flag("physical", request.physical).0
 }
 
-/// A transaction with its operations.
+/// Formats a transaction with its operations.
 pub fn txn(request: &TxnRequest) -> String {
     let list = |operations: &[RequestOp]| operations.iter().map(operation).collect::<Vec<_>>().join(" ");
     let compare = request.compare.iter().map(compare).collect::<Vec<_>>().join(" ");
@@ -140,7 +140,7 @@ fn compare(compare: &Compare) -> String {
     fields.bytes("range_end", &compare.range_end).0
 }
 
-/// A request in raft's log. Commands that do not concern keys or leases have their name, and the user or role.
+/// Formats a request in the Raft log. For commands that do not concern keys or leases, only the command's name and the user or role appear.
 pub fn raft(request: &InternalRaftRequest) -> String {
     let header = request.header.as_ref();
     let header = Fields::default()
@@ -150,11 +150,12 @@ pub fn raft(request: &InternalRaftRequest) -> String {
     format!("header:<{}> {}", header.0, command(request))
 }
 
-/// The command in an entry of raft's log; empty if the bytes are none.
+/// Formats the command in an entry of the Raft log; empty if the bytes do not decode.
 pub fn command_in(data: &[u8]) -> String {
     InternalRaftRequest::decode(data).map(|request| command(&request)).unwrap_or_default()
 }
 
+/// Calls `describe`. Passing a closure through this function lets the compiler infer its argument's type.
 fn described<T>(command: &T, describe: impl Fn(&T) -> String) -> String {
     describe(command)
 }

@@ -41,7 +41,7 @@ pub enum Requirement {
 /// How the memory of an RPC's response is bounded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResponseSize {
-    /// It does not grow with the stored data. It is counted only while its client does not read it.
+    /// The response does not grow with the stored data. It counts against the memory budget only while its client does not read it.
     Short,
     /// One page of about a mebibyte, which is reserved before the RPC starts.
     Page,
@@ -51,19 +51,19 @@ pub enum ResponseSize {
     Cursor,
 }
 
-/// It changes the cluster, unless its request says otherwise.
+/// The RPC changes the cluster, unless its particular request only reads.
 const WRITES: u8 = 1;
-/// It waits for other clients, so its latency says nothing about the member.
+/// The RPC waits for other clients, so its latency does not reflect the member's speed.
 const BLOCKS: u8 = 1 << 1;
-/// A learner serves it.
+/// A learner serves the RPC.
 const LEARNER: u8 = 1 << 2;
-/// It starts without waiting for the current users and roles.
+/// The RPC starts without waiting until the member has applied the latest changes to users and roles.
 const NO_WAIT: u8 = 1 << 3;
-/// The read-only console may call it.
+/// The read-only console may call the RPC.
 const CONSOLE: u8 = 1 << 4;
-/// It operates the members, so a replica refuses it.
+/// The RPC administers the cluster's members, so a replica refuses it.
 const MEMBER: u8 = 1 << 5;
-/// A client may repeat it if its outcome is unknown.
+/// A client may retry the RPC if its outcome is unknown.
 const REPEAT: u8 = 1 << 6;
 
 macro_rules! methods {
@@ -228,37 +228,37 @@ impl Method {
         self.row().3
     }
 
-    /// Whether the access log and `cairn top` count it as a write, if it names no keys.
+    /// Whether the access log and `cairn top` count the RPC as a write. For an RPC that names keys, the request decides instead.
     pub const fn writes(self) -> bool {
         self.has(WRITES)
     }
 
-    /// Whether it waits for other clients.
+    /// Whether the RPC waits for other clients, as `Lock` does.
     pub const fn blocks(self) -> bool {
         self.has(BLOCKS)
     }
 
-    /// Whether a replica refuses it, because it operates the members.
+    /// Whether a replica refuses the RPC, because it administers the cluster's members.
     pub const fn needs_member(self) -> bool {
         self.has(MEMBER)
     }
 
-    /// Whether a client may repeat it if its outcome is unknown, so that it may be executed twice.
+    /// Whether a client may retry the RPC if its outcome is unknown. It may then be executed twice.
     pub const fn is_repeatable(self) -> bool {
         self.has(REPEAT)
     }
 
-    /// Whether a learner serves it.
+    /// Whether a learner serves the RPC.
     pub const fn is_served_by_learners(self) -> bool {
         self.has(LEARNER)
     }
 
-    /// Whether it starts without waiting for the current users and roles, for example to respond at once without a leader.
+    /// Whether the RPC starts without waiting for the latest changes to users and roles, so that it responds at once even without a leader.
     pub const fn skips_auth_wait(self) -> bool {
         self.has(NO_WAIT)
     }
 
-    /// Whether the read-only console may call it.
+    /// Whether the read-only console may call the RPC.
     pub const fn is_console_read(self) -> bool {
         self.has(CONSOLE)
     }
@@ -285,7 +285,7 @@ mod tests {
         }
     }
 
-    /// As in etcd since an advisory: some of these methods had no check before.
+    /// etcd has required this since a security advisory. Before it, some of these methods had no check.
     #[test]
     fn maintenance_methods_need_the_root_role() {
         assert_eq!(

@@ -1,8 +1,6 @@
-//! The one list of what can be wrong with a cluster.
+//! The catalog of all problems that a cluster can have, each with its severity, a command, and the operator's next step.
 //!
-//! A member judges its own problems (`grpc/src/inspect/problems.rs`), and reports them in its overview and as the metric
-//! `cairn_problem`. Commands, the console and the alerts only repeat them, except for those [seen from outside](Kind::OUTSIDE).
-//! Each needs a rule in `docs/reference/alerts.yml` and an entry in `docs/monitoring.md`, which a test checks.
+//! A member detects its own problems (`grpc/src/inspect/problems.rs`), and reports them in its overview and as the metric `cairn_problem`. Commands, the console and the alerts only repeat them, except for those that [no single member can detect](Kind::OUTSIDE). Each problem needs a rule in `docs/reference/alerts.yml` and an entry in `docs/monitoring.md`, which a test checks.
 
 use crate::binary_size;
 use crate::cairnpb::{CertificateExpiry, Certificates, Problem};
@@ -16,14 +14,14 @@ pub enum Severity {
     Critical,
     /// The cluster serves, but a safeguard is gone or an outage approaches.
     Error,
-    /// It can wait, or may be intended.
+    /// The condition is not urgent, or may be intended.
     Warning,
 }
 
 impl Severity {
-    /// Its name in messages and labels.
+    /// The severity's name in messages and metric labels.
     pub fn name(self) -> &'static str {
-        match self {
+    match self {
             Self::Critical => "critical",
             Self::Error => "error",
             Self::Warning => "warning",
@@ -40,7 +38,7 @@ macro_rules! problems {
         }
 
         impl Kind {
-            /// All of them.
+            /// All kinds of problems.
             pub const ALL: &[Kind] = &[$(Kind::$name),*];
             const ROWS: &[(&str, Severity, &str, &str)] =
                 &[$((stringify!($name), Severity::$severity, $next_step, $command)),*];
@@ -48,8 +46,7 @@ macro_rules! problems {
     };
 }
 
-// A command takes the next step, or else shows what that step needs. It has no placeholder. One that begins with `cairn`
-// accepts the flags of a connection, which `status` and the console add, so that it acts on their cluster.
+// Each row has the name, the severity, a shell command and the next step. The command performs the next step, or else prints the information that the step needs. It has no placeholder. A command that begins with `cairn` must accept connection flags, because `cairn status` and the console append those of their cluster.
 problems! {
     ClusterDown: Critical, "journalctl -u cairn -u etcd -n 100", "Start the members, or read in their server logs why they exit. If their disks are gone, follow 'All machines are lost' in docs/recover.md.";
     NoLeader: Critical, "cairn status", "Start or reconnect more than half of the voting members. If their machines are gone, follow 'Most machines are lost' in docs/recover.md.";
@@ -124,7 +121,7 @@ problems! {
 }
 
 impl Kind {
-    /// Those that `cairn_problem` lacks, since their rules compare several processes or read other metrics.
+    /// The problems that the metric `cairn_problem` lacks, since their alert rules compare several processes or read other metrics.
     pub const OUTSIDE: &[Kind] = &[
         Kind::ClusterDown,
         Kind::MemberDown,
@@ -138,27 +135,27 @@ impl Kind {
         Kind::TenantRulesDiffer,
     ];
 
-    /// Its name in messages and labels.
+    /// The problem's name in messages and metric labels.
     pub fn name(self) -> &'static str {
-        Self::ROWS[self as usize].0
+    Self::ROWS[self as usize].0
     }
 
-    /// How urgent it is.
+    /// How urgent the problem is.
     pub fn severity(self) -> Severity {
         Self::ROWS[self as usize].1
     }
 
-    /// What an operator does about it.
+    /// What the operator should do about the problem.
     pub fn next_step(self) -> &'static str {
         Self::ROWS[self as usize].2
     }
 
-    /// The shell line that takes the next step, or else shows what that step needs.
+    /// The shell command that performs the next step, or else prints the information that the step needs.
     pub fn command(self) -> &'static str {
         Self::ROWS[self as usize].3
     }
 
-    /// An occurrence whose text has its own next step.
+    /// Creates a problem of this kind with exactly this text, which should already include a next step.
     pub fn with(self, text: impl Into<String>) -> Problem {
         Problem {
             name: self.name().to_owned(),
@@ -170,33 +167,33 @@ impl Kind {
         }
     }
 
-    /// An occurrence whose text is `fact` and the usual next step.
+    /// Creates a problem of this kind whose text is `fact`, followed by the default next step.
     pub fn advise(self, fact: impl std::fmt::Display) -> Problem {
         self.with(format!("{fact} {}", self.next_step()))
     }
 }
 
 impl Problem {
-    /// Sets the subject.
+    /// Sets the subject: the member, replica, tenant or job that the problem is about.
     #[must_use]
     pub fn about(self, subject: impl Into<String>) -> Problem {
         Problem { subject: subject.into(), ..self }
     }
 
-    /// Replaces the usual command by an exact one.
+    /// Replaces the default command with a more specific one.
     #[must_use]
     pub fn run(self, command: impl Into<String>) -> Problem {
         Problem { command: command.into(), ..self }
     }
 
-    /// Replaces the usual next step by an exact one, also at the end of the text.
+    /// Replaces the default next step with a more specific one, also at the end of the text.
     #[must_use]
     pub fn instead(self, next_step: impl Into<String>) -> Problem {
         let (fact, next_step) = (self.text.trim_end_matches(&self.next_step).trim_end(), next_step.into());
         Problem { text: format!("{fact} {next_step}"), next_step, ..self }
     }
 
-    /// Adds where the setting is that the next step changes. An edit on the machine would stop the next `cairn apply`.
+    /// For a next step that changes a flag: appends that flags belong in `cluster.env`. If the operator edited the machine's settings instead, the next `cairn apply` would stop.
     #[must_use]
     pub fn by_setting(self) -> Problem {
         let place = "If you set up the cluster with `cairn init`, set flags in its `cluster.env`, and run `cairn apply`.";
@@ -207,21 +204,21 @@ impl Problem {
         }
     }
 
-    /// Whether it is of this kind. A later release may report kinds that this one lacks.
+    /// Whether the problem is of this kind. Names are compared, since a later release may report kinds that this one lacks.
     pub fn is(&self, kind: Kind) -> bool {
         self.name == kind.name()
     }
 
-    /// The severity that its reporter gave it.
+    /// The severity that the reporter gave the problem. An unknown severity counts as a warning.
     pub fn rank(&self) -> Severity {
         let known = [Severity::Critical, Severity::Error].into_iter().find(|one| one.name() == self.severity);
         known.unwrap_or(Severity::Warning)
     }
 }
 
-/// Takes back the advice to replace a member. While member lists differ, the member that differs from the rest may be the right one.
+/// Removes the advice to replace a member from these problems. Call it while member lists differ: the member that differs from the rest may then be the correct one.
 pub fn advise_no_replacement(problems: &mut [Problem]) {
-    let mend = Kind::MemberListsDiffer;
+    let lists_differ = Kind::MemberListsDiffer;
     for problem in problems {
         let fact = match &problem.subject {
             _ if problem.is(Kind::DataDiffers) => {
@@ -230,12 +227,12 @@ pub fn advise_no_replacement(problems: &mut [Problem]) {
             name if problem.is(Kind::DataDamaged) => format!("The data of member {name} are damaged"),
             _ => continue,
         };
-        problem.text = format!("{fact}, and the member lists differ. {}", mend.next_step());
-        (problem.next_step, problem.command) = (mend.next_step().to_owned(), mend.command().to_owned());
+        problem.text = format!("{fact}, and the member lists differ. {}", lists_differ.next_step());
+        (problem.next_step, problem.command) = (lists_differ.next_step().to_owned(), lists_differ.command().to_owned());
     }
 }
 
-/// Judges the bytes in use against a quota, which is 0 if there is none.
+/// Returns a problem if `used` bytes nearly fill the database's quota. A `quota` of 0 means that there is none.
 pub fn of_quota(used: u64, quota: u64) -> Option<Problem> {
     (used.saturating_mul(100).checked_div(quota)? >= WARN_PERCENT.unsigned_abs()).then(|| {
         let (used, quota) = (binary_size(used), binary_size(quota));
@@ -245,7 +242,7 @@ pub fn of_quota(used: u64, quota: u64) -> Option<Problem> {
     })
 }
 
-/// For example `expires within 3 days`. None for a certificate that lasts long enough. Both times are in seconds since 1970.
+/// Describes a certificate's expiry, as in `expires within 3 days`. `None` if the expiry is too far away to report. Both times are in seconds since 1970.
 pub fn expiry_in_words(expiry: i64, now: i64) -> Option<String> {
     match expiry.saturating_sub(now) {
         CERTIFICATE_NOTICE.. => None,
@@ -255,7 +252,7 @@ pub fn expiry_in_words(expiry: i64, now: i64) -> Option<String> {
     }
 }
 
-/// Judges certificates at `now`, in seconds since 1970.
+/// The problems of certificates that cannot be reloaded or that expire soon. `now` is in seconds since 1970.
 pub fn of_certificates(certificates: &Certificates, now: i64) -> Vec<Problem> {
     let failures = certificates.failures.iter().map(|error| {
         Kind::CertificateReloadFails.with(format!(

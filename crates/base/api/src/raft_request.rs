@@ -1,7 +1,7 @@
 //! Encodes and decodes requests in raft's log.
 //!
 //! An entry's payload is an `InternalRaftRequest`: a header with the request's id, and one field with the command. The message
-//! has a field for every command and takes two kilobytes, so requests are encoded without building it.
+//! has a field for every command and occupies two kilobytes, so requests are encoded without building it.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ const HEADER: u32 = 100;
 pub trait Command: Message {
     /// The field's number.
     const FIELD: u32;
-    /// Its kind.
+    /// The command's kind, for metrics.
     const OP: Op;
 }
 
@@ -44,10 +44,10 @@ macro_rules! commands {
         #[allow(missing_docs)]
         pub enum Op {
             $($op,)+
-            // Members read these in the log, and write none.
+            // Cairn decodes these two kinds in the log, but never proposes them.
             Range,
             DowngradeVersionTest,
-            /// All other entries: a leader's first, changes of members, and those of etcd before 3.5.
+            /// All other entries: the empty entry of a new leader, configuration changes, and the entries of etcd before 3.5.
             Unknown,
         }
 
@@ -104,9 +104,10 @@ commands! {
     DowngradeInfoSet: DowngradeInfoSetRequest = 1302;
 }
 
+/// Cairn's own changes of replicated state are encoded in the field of etcd's lease checkpoints.
 impl Command for StateChange {
     const FIELD: u32 = LeaseCheckpointRequest::FIELD;
-    // Nearly all of them are the compactions of clients.
+    // Metrics count state changes as compactions, because nearly all of them carry a client's compaction.
     const OP: Op = Op::Compaction;
 }
 
@@ -116,7 +117,7 @@ impl Command for ChangeFence {
 }
 
 impl StateChange {
-    /// The command that gives a cluster the incarnation `incarnation`, if it has the incarnation `replaces`.
+    /// The command that sets the cluster's incarnation to `incarnation`, provided that it is still `replaces`. An incarnation is a number that distinguishes a cluster from its copies and successors with the same cluster ID.
     pub fn new_incarnation(incarnation: u64, replaces: u64) -> StateChange {
         StateChange { incarnation, replaces, ..StateChange::default() }
     }
@@ -149,7 +150,7 @@ pub fn encode_as<C: Command>(header: &RequestHeader, command: &C) -> Arc<[u8]> {
     data
 }
 
-/// The memory of a log entry. Converting a `Vec` instead would allocate again, and copy the request.
+/// Allocates the zeroed buffer of a log entry. Converting a `Vec` instead would allocate again, and copy the request.
 fn zeros(length: usize) -> Arc<[u8]> {
     std::iter::repeat_n(0, length).collect()
 }
@@ -158,7 +159,7 @@ fn zeros(length: usize) -> Arc<[u8]> {
 /// limits. They need a stack of [`crate::limits::TXN_STACK_BYTES`].
 ///
 /// # Errors
-/// The bytes are no `InternalRaftRequest`, not even for the more lenient decoder of etcd 3.5.
+/// The bytes are not an `InternalRaftRequest`, even for the more lenient decoder of etcd 3.5.
 pub fn decode(data: impl Buf + Clone + AsRef<[u8]>) -> Result<InternalRaftRequest, DecodeError> {
     decode_strictly(data.clone()).or_else(|error| {
         decode_strictly(&lenient::rewrite(data.as_ref(), Root::InternalRaftRequest).ok_or(error)?[..])
@@ -184,14 +185,14 @@ fn decode_strictly(mut data: impl Buf) -> Result<InternalRaftRequest, DecodeErro
     Ok(request)
 }
 
-/// Whether this is a put without an option that reads stored data, or Kubernetes' update: such a put if one key has a given
-/// revision, and else at most a get. False if its fields are not in the order of their numbers.
+/// Whether an encoded request is a write whose cost does not depend on the stored data. Two shapes qualify. One is a put with only a key, a value and a lease. The other is Kubernetes' update: a transaction that compares the `mod_revision` of one key, and then runs such a put, or else at most a get of one key. Returns false if the fields are not in the order of their numbers.
 pub fn is_simple_write(data: &[u8]) -> bool {
+    // The patterns are protobuf field numbers: 1 to 3 of a put are its key, value and lease, and 1 of a get is its key.
     let is_put = |put| fields(put).all(|field| matches!(field, Some((1..=3, _))));
     let is_get = |get| fields(get).all(|field| matches!(field, Some((1, _))));
     match fields(data).next().flatten() {
         Some((PutRequest::FIELD, put)) => is_put(put),
-        // At most one comparison, and one operation in each branch.
+        // At most one comparison, and one operation in each branch: the n-th field must have the number n. In a comparison, 2 is the target, 3 the key, and 6 the `mod_revision`.
         Some((TxnRequest::FIELD, txn)) => (1..).zip(fields(txn)).all(|part| match part {
             (1, Some((1, compare))) => fields(compare).all(|field| match field {
                 Some((2, target)) => target == [CompareTarget::Mod as u8],
@@ -205,7 +206,7 @@ pub fn is_simple_write(data: &[u8]) -> bool {
     }
 }
 
-/// The numbers and the contents of a message's fields. The caller stops at `None`, which stands for anything else.
+/// Iterates over the numbers and contents of a message's fields. Yields `None` for a malformed field or another wire type, and the caller must stop there.
 fn fields(mut message: &[u8]) -> impl Iterator<Item = Option<(u32, &[u8])>> {
     fn next<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
         let (field, wire) = encoding::decode_key(message).ok()?;

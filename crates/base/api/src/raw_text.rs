@@ -1,21 +1,21 @@
 //! Strings that are not UTF-8, such as a user's name in Latin-1. etcd up to 3.6 accepts, logs and stores them.
 //!
-//! In memory, each invalid byte is the noncharacter U+FFFF and two hexadecimal digits. Rows keep the original bytes.
+//! In memory, each invalid byte is the noncharacter U+FFFF and two hexadecimal digits. The database keeps the original bytes.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-/// Unicode reserves it for the internal use of programs.
+/// The character that begins an escape. Unicode reserves it for the internal use of programs.
 const MARK: char = '\u{ffff}';
 
-/// The text that stands for these bytes. Valid UTF-8 stands for itself.
+/// Converts bytes to a string by escaping the invalid ones. Valid UTF-8 is unchanged.
 pub fn escape(bytes: &[u8]) -> Cow<'_, str> {
     if let Ok(text) = std::str::from_utf8(bytes) {
         return text.into();
     }
     let mut text = String::new();
     for chunk in bytes.utf8_chunks() {
-        // Its own bytes are escaped too, so that it always begins an escape.
+        // A literal `MARK` is escaped too, so that every `MARK` in the result begins an escape.
         text.push_str(&chunk.valid().replace(MARK, "\u{ffff}ef\u{ffff}bf\u{ffff}bf"));
         for byte in chunk.invalid() {
             write!(text, "{MARK}{byte:02x}").expect("a string accepts all text");
@@ -24,16 +24,17 @@ pub fn escape(bytes: &[u8]) -> Cow<'_, str> {
     text.into()
 }
 
-/// The bytes that a text stands for.
+/// Reverses [`escape`].
 pub fn unescape(text: &str) -> Cow<'_, [u8]> {
     original(text).map_or(text.as_bytes().into(), Cow::Owned)
 }
 
-/// Whether a text stands for other bytes than its own.
+/// Whether `text` is the escaped form of bytes that are not UTF-8.
 pub fn is_escaped(text: &str) -> bool {
     original(text).is_some()
 }
 
+/// The bytes whose escaped form is `text`; `None` if `text` has no escapes, or [`escape`] could not have produced it.
 fn original(text: &str) -> Option<Vec<u8>> {
     let (first, rest) = text.split_once(MARK)?;
     let mut bytes = first.as_bytes().to_vec();
@@ -50,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_short_byte_strings_return_unchanged() {
+    fn all_short_byte_strings_survive_escaping_and_unescaping() {
         let letters = [b'a', b'9', 0x80, 0xbf, 0xc3, 0xe9, 0xef, 0xff];
         for mut number in 0..9_usize.pow(4) {
             let mut bytes = Vec::new();
@@ -65,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn valid_names_stand_for_themselves() {
+    fn valid_utf_8_is_not_escaped() {
         for name in
             ["", "rené", r"DOMAIN\xabier", "\u{ffff}", "\u{ffff}41", "\u{ffff}E9", "\u{ffff}c3\u{ffff}a9"]
         {

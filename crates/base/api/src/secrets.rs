@@ -1,10 +1,9 @@
-//! Which settings are secret. The server log, `/debug`, errors and printed commands all ask [`is_secret`].
+//! Decides which settings are secret, and hides them. The server log, `/debug`, errors and printed commands all use [`is_secret`].
 
-/// What stands in place of a secret.
+/// The text that is printed in place of a secret.
 pub const HIDDEN: &str = "***";
 
-/// True for a password or a token, also in a user's name or an address, and for a key in place of its path. `flag` has no dashes
-/// in front, and is empty if it is unknown.
+/// Whether the value of a flag is secret: a password or a token, `user:password`, a URL with credentials, or a PEM key that was given in place of its path. `flag` has no leading dashes, and is empty if it is unknown.
 pub fn is_secret(flag: &str, value: &str) -> bool {
     ["password", "secret", "jwt-token", "-auth-token"].iter().any(|end| flag.ends_with(end))
         || flag.ends_with("user") && value.contains(':')
@@ -21,11 +20,12 @@ fn is_path(url: &str) -> bool {
     url.starts_with("file://")
 }
 
-/// An option can have a URL of its own, which is then percent-encoded.
+/// Whether a URL has a `user@` part. `%40` counts too, since a query parameter can hold a percent-encoded URL.
 fn has_user(url: &str) -> bool {
     url.split_once(':').is_some_and(|(_, rest)| rest.contains('@') || rest.contains("%40"))
 }
 
+/// Whether a URL has a query parameter whose name suggests a secret, and whose value is not a boolean.
 fn has_secret_option(url: &str) -> bool {
     let options = url.split_once('?').map_or("", |(_, options)| options).to_ascii_lowercase();
     options.split('&').filter_map(|option| option.split_once('=')).any(|(name, value)| {
@@ -39,7 +39,7 @@ pub fn shown<'a>(flag: &str, value: &'a str) -> &'a str {
     if is_secret(flag, value) { HIDDEN } else { value }
 }
 
-/// The part of an address that names the place, and is never secret: it has no user and no options.
+/// A URL in a form that is safe to print: without its query, and with its credentials hidden.
 pub fn place(url: &str) -> String {
     let place = url.split('?').next().unwrap_or(url);
     let (scheme, rest) = place.split_at(place.find("://").map_or(0, |at| at + 3));
@@ -49,7 +49,7 @@ pub fn place(url: &str) -> String {
     }
 }
 
-/// An error without the secret addresses that it quotes.
+/// Hides the URLs with secrets in an error message.
 pub fn in_message(message: &str) -> String {
     let is_gap = |letter: char| letter.is_whitespace() || letter == '"';
     let pieces = message.split_inclusive(is_gap).flat_map(|piece| {
@@ -61,7 +61,7 @@ pub fn in_message(message: &str) -> String {
 
 /// A command line without its secrets.
 pub fn in_command_line(words: impl IntoIterator<Item = String>) -> Vec<String> {
-    // A key that is not quoted is split into several words.
+    // `awaiting` is the flag whose value is the next word. The shell splits an unquoted PEM key into several words, so all words after the start of a key are hidden.
     let (mut awaiting, mut follows_key) = (String::new(), false);
     let shown = words.into_iter().map(|word| {
         let (flag, body) = (std::mem::take(&mut awaiting), word.trim_start_matches('-'));
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_and_places_have_no_credentials() {
+    fn errors_and_urls_are_printed_without_credentials() {
         for (_, url) in &SECRET[4..9] {
             assert_eq!(in_message(&format!("parse {url:?}: no {url}\n")), "parse \"***\": no ***\n");
             assert!(!place(url).contains("hunter2"), "{url}");

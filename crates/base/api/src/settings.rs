@@ -30,8 +30,7 @@ pub fn noticed_by_clients(settings: &[Setting], is_replica: bool) -> Vec<String>
         .collect()
 }
 
-/// Merges the responses of single processes, each with the name of its process, and marks the differences. A process that
-/// lacks a setting, as one of another release can, does not differ in it.
+/// Merges the responses of single processes, each with the name of its process, and marks the settings that differ. A process of another release may lack a setting, which is not a difference. `missing` lists the processes that did not respond.
 pub fn compare(responses: Vec<(String, SettingsResponse)>, missing: Vec<String>) -> SettingsResponse {
     let mut merged: BTreeMap<String, Setting> = BTreeMap::new();
     let mut processes = Vec::new();
@@ -73,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_setting_differs_by_its_kind_of_comparison_and_the_common_value_comes_first() {
+    fn settings_differ_by_their_comparison_and_sort_common_values_first() {
         for (comparison, values, differs, first) in [
             (Comparison::Value, ["1", "1", "1"], false, "m0 m1 m2"),
             (Comparison::Value, ["2", "1", "1"], true, "m1 m2"),

@@ -3,8 +3,7 @@
 //! **Problem.** One cause has symptoms everywhere. A member without CPU time also seems to have a slow disk and slow links, and its
 //! peers wait for the quorum. A list of symptoms would blame what is healthy.
 //!
-//! **Idea.** Causes are looked for in a fixed order, in each half minute by itself. A process that has a cause is *explained*, and its
-//! later symptoms are ignored. A machine is blamed only for what it has measured itself or what all of its peers see.
+//! **Idea.** Causes are checked in a fixed order, separately in each *window* of 30 seconds. Once a process has a cause, it is *explained*, and the later checks ignore its symptoms. A machine is blamed only for what it has measured itself or what all of its peers see.
 //!
 //! | module | contents |
 //! |---|---|
@@ -24,7 +23,7 @@ use crate::cairnpb::{Activity, Finding, ProcessActivity, SlowRequest, SlowRespon
 /// The most findings in a response.
 const MAX_FINDINGS: usize = 10;
 
-/// A shorter window counts as this many seconds, so that the first moments of a process make no high rate.
+/// A shorter window counts as this many seconds, so that a process that has just started does not show inflated rates.
 const SHORTEST_WINDOW: f64 = 5.0;
 
 impl SlowRequest {
@@ -102,7 +101,7 @@ fn findings(processes: &[ProcessActivity]) -> Vec<Finding> {
     all
 }
 
-/// A subject without its port, if it is the address of a client.
+/// The key by which subjects are compared: the IP address if the subject is a client's socket address, or else the subject itself.
 fn without_port(subject: &str) -> Result<std::net::IpAddr, &str> {
     subject.parse::<std::net::SocketAddr>().map(|address| address.ip()).map_err(|_| subject)
 }
@@ -142,7 +141,7 @@ impl<'a> Measured<'a> {
         &self.process.name
     }
 
-    /// For example `member m1`.
+    /// The process's role and name, such as `member m1`.
     fn title(&self) -> String {
         format!("{} {}", if self.process.is_replica { "replica" } else { "member" }, self.name())
     }
@@ -152,7 +151,7 @@ impl<'a> Measured<'a> {
         amount / self.activity.seconds.max(SHORTEST_WINDOW)
     }
 
-    /// Whether more than a few of its requests were slow.
+    /// Whether at least three requests, and more than 1% of all, were slow.
     fn is_slow(&self) -> bool {
         self.activity.slow_requests >= 3 && self.activity.slow_requests * 100 > self.activity.requests
     }

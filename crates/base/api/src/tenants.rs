@@ -1,12 +1,13 @@
-//! What members and Cairn's tools must agree on about tenants and kept history.
+//! Constants and calculations about tenants and kept history that members and Cairn's commands share.
+//!
+//! *Kept history* is history that clients have compacted, but that `--keep-history` retains. A client's *compaction floor* is the revision below which its reads fail as compacted, even if the history is kept.
 
 use bytes::Bytes;
 
 use crate::binary_size;
 use crate::cairnpb::{OverviewResponse, Tenant};
 
-/// The metadata with which a user with the role `root` reads below its compaction floor, as far as history is kept. Its value is
-/// ignored. It applies to ranges and transactions, exempts writes from write rates, and makes a physical compaction erase kept history.
+/// The gRPC metadata with which a user with the role `root` reads kept history below the compaction floor, in ranges and transactions. It also exempts writes from tenants' write rates, and makes a physical compaction erase kept history. Its value is ignored.
 pub const KEPT_HISTORY_HEADER: &str = "cairn-kept-history";
 
 /// The key with which kube-apiservers agree on compactions. It is the only one outside of their `--etcd-prefix`.
@@ -20,7 +21,7 @@ pub fn compaction_counter(tenant: &str) -> Bytes {
     [COMPACTION_COUNTER, b"/", tenant.as_bytes()].concat().into()
 }
 
-/// Whether a key is [`COMPACTION_COUNTER`], or that of a tenant.
+/// Whether a key is [`COMPACTION_COUNTER`], or a tenant's [`compaction_counter`].
 pub fn is_compaction_counter(key: &[u8]) -> bool {
     matches!(key.strip_prefix(COMPACTION_COUNTER), Some([] | [b'/', ..]))
 }
@@ -32,7 +33,7 @@ impl Tenant {
     }
 }
 
-/// The sum of the quotas of tenants, which are in the order of their prefixes. One inside another does not count.
+/// The sum of the tenants' quotas. `tenants` must be sorted by prefix. A tenant that is nested in another tenant's prefix does not count.
 pub fn total_quota(tenants: &[Tenant]) -> i64 {
     let mut outermost: Vec<&Tenant> = tenants.iter().collect();
     outermost.dedup_by(|next, outer| next.prefix.starts_with(&outer.prefix));

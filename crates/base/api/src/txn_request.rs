@@ -1,4 +1,4 @@
-//! Transactions, with a limit of their own for nesting.
+//! A hand-written `TxnRequest`, whose decoder has its own limit for nested transactions.
 //!
 //! prost decodes at most 100 nested messages, counted from the outermost. In the log a transaction is inside another message,
 //! so one that was accepted from a client might be unreadable there. So nested transactions are counted here.
@@ -14,7 +14,7 @@ use crate::limits::TXN_DEPTH;
 /// `etcdserverpb.TxnRequest`: executes one of two lists of operations, depending on comparisons.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TxnRequest {
-    /// All must be true; an empty list is.
+    /// The comparisons, which must all be true for `success` to run. An empty list counts as true.
     pub compare: Vec<Compare>,
     /// Executed in order. Each operation sees the writes before it.
     pub success: Vec<RequestOp>,

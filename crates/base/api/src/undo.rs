@@ -1,4 +1,6 @@
-//! What `cairn undo` and the `Log` RPC, which describes its commands, must compute alike.
+//! Calculations that `cairn undo` and the `Log` RPC must do alike.
+//!
+//! `cairn undo` reverts the changes of past revisions. `cairn log` lists revisions through the `Log` RPC, and prints an undo command with a checksum ([`PlanSum`]) for each.
 
 /// Whether a key with this lease holds or waits for a lock or an election. The lock service and etcd's client libraries name such
 /// a key `NAME/LEASE`, with the lease in hexadecimal.
@@ -6,7 +8,7 @@ pub fn is_lock(key: &[u8], lease: i64) -> bool {
     lease != 0 && key.ends_with(lock_suffix(lease).as_bytes())
 }
 
-/// What follows the name of a lock in the key of the session with this lease.
+/// The suffix `/LEASE` that follows a lock's name in the key of the session with this lease.
 pub fn lock_suffix(lease: i64) -> String {
     let sign = if lease < 0 { "-" } else { "" };
     format!("/{sign}{:x}", lease.unsigned_abs())
@@ -18,38 +20,39 @@ pub const MAX_LOGGED_VALUES: usize = 10_000;
 /// A value with its `mod_revision`; none if the key does not exist.
 pub type Version<'a> = Option<(&'a [u8], i64)>;
 
-/// The checksum of what an undo would overwrite and of what it would write. It tells clusters apart that have the same ID but
-/// another history, as clusters with default settings and restored copies do.
+/// The checksum of an undo plan: of the versions that it overwrites, and of those that it restores. It distinguishes clusters that have the same ID but different histories, as clusters with default settings and restored copies do.
 ///
 /// Printed commands contain the result, so it must stay the same in later releases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PlanSum {
     keys: usize,
-    seen: u32,
-    wanted: u32,
+    /// The sum of the hashes of the versions that are overwritten.
+    overwritten: u32,
+    /// The sum of the hashes of the versions that are restored.
+    restored: u32,
 }
 
 impl PlanSum {
-    /// Adds a key with the version that is undone and the one that is wanted. The order of the keys does not matter.
-    pub fn add(&mut self, key: &[u8], seen: Version<'_>, wanted: Version<'_>) {
+    /// Adds a key with the version that is overwritten (`overwritten`) and the version that is restored (`restored`). The order of the keys does not matter.
+    pub fn add(&mut self, key: &[u8], overwritten: Version<'_>, restored: Version<'_>) {
         self.keys += 1;
-        self.seen = self.seen.wrapping_add(hash(b's', key, seen));
-        self.wanted = self.wanted.wrapping_add(hash(b'w', key, wanted));
+        self.overwritten = self.overwritten.wrapping_add(hash(b's', key, overwritten));
+        self.restored = self.restored.wrapping_add(hash(b'w', key, restored));
     }
 
-    /// The checksum.
+    /// The full checksum, of both the overwritten and the restored versions.
     pub fn value(&self) -> u32 {
-        self.seen.wrapping_add(self.wanted)
+        self.overwritten.wrapping_add(self.restored)
     }
 
-    /// Whether [`PlanSum::logged`] leaves out the wanted versions, because there are too many to read for a list of changes.
+    /// Whether the plan has more keys than the `Log` RPC reads previous values for. [`PlanSum::logged`] then leaves out the restored versions.
     pub fn is_large(&self) -> bool {
         self.keys > MAX_LOGGED_VALUES
     }
 
     /// The checksum in the commands that `cairn log` prints.
     pub fn logged(&self) -> u32 {
-        if self.is_large() { self.seen } else { self.value() }
+        if self.is_large() { self.overwritten } else { self.value() }
     }
 
     /// Whether a printed checksum is that of this plan.

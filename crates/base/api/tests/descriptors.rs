@@ -147,7 +147,7 @@ fn is_of_newer_members(message: &str, field: &str) -> bool {
 }
 
 #[test]
-fn every_field_and_enum_value_is_etcds_and_no_other_exists() {
+fn fields_and_enum_values_match_etcds_exactly() {
     let mut left = found().fields;
     for row in rows::<6>(MESSAGES) {
         let [package, message, number, label, of, field] = &row;
@@ -166,7 +166,7 @@ fn every_field_and_enum_value_is_etcds_and_no_other_exists() {
 }
 
 #[test]
-fn messages_without_fields_are_there_too() {
+fn etcds_messages_without_fields_are_declared() {
     let expected: BTreeSet<String> = FIELDLESS.iter().map(|name| (*name).to_owned()).collect();
     assert_eq!(found().fieldless, expected);
 }

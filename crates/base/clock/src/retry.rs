@@ -6,8 +6,8 @@ use crate::Clock;
 
 /// The delays between attempts. Each is twice as long as the one before, up to a limit.
 ///
-/// Work that is repeated until it succeeds uses [`retry`]. A loop that goes on after a success, or whose pause an event can
-/// end, takes its delays from this type and reports its failures itself.
+/// Work that is repeated until it succeeds uses [`retry`]. A loop that goes on after a success, or whose delay an event can
+/// interrupt, takes its delays from this type and reports its failures itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
     first: Duration,

@@ -3,10 +3,9 @@
 //! **Problem.** Each thread in use costs a wake-up for every event, and megabytes in the allocator. But a connection that is idle when
 //! it is accepted may be busy later, so it cannot be placed once and for all.
 //!
-//! **Idea.** The task with the key `k` runs on thread `k % width`. The width doubles when a thread is busy, and halves while their
-//! average is low. A task that is woken on another thread than its own moves there. There is no timer: threads measure the tasks that they poll.
+//! **Idea.** The *width* is the number of threads in use, and the task with the key `k` runs on thread `k % width`. The width doubles when one thread is busy, and halves while the average load is low. After such a change, a task moves to its new thread the next time it is woken. There is no timer: each thread measures the time that it spends polling tasks.
 //!
-//! **Left out.** A task's timers stay with the runtime that made them, so no runtime may end while another one still polls tasks.
+//! **Left out.** A task's timers stay with the runtime that made them, so no runtime may shut down while another one still polls tasks.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -24,16 +23,15 @@ use tokio::sync::Notify;
 /// The smallest width, so that one long request does not delay all others.
 pub const MIN_WIDTH: usize = 2;
 
-/// A thread is busy if it polls tasks for [`BUSY`] within a window. Waits for the disk
-/// count, since more threads would overlap them. Waits for a core do not.
+/// The interval in which a thread measures its load.
 const WINDOW: Duration = Duration::from_millis(500);
+/// A thread is busy if it polls tasks for this long within one [`WINDOW`]. Waits for the disk count, since more threads would overlap them. Waits for a core do not count.
 const BUSY: Duration = Duration::from_millis(150);
 
-/// The most that one poll counts, so that a pause of the process is no load.
+/// A single poll counts for at most this long, so that a pause of the process is not mistaken for load.
 const LONGEST_POLL: Duration = Duration::from_millis(50);
 
-/// After each such time, the width halves until the threads have been a quarter as [`BUSY`] on average. So the short peaks of a
-/// periodic client keep no threads in use.
+/// How often the width may shrink. It is halved until the last period's load, spread over the remaining threads, averages at least a quarter of [`BUSY`] per window. So the short peaks of a periodic client keep no threads in use.
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// The polls between two moves of a task, after [`Threads::shuffle`].
@@ -47,7 +45,7 @@ thread_local! {
     static WAITED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-/// The number under which the calling thread has entered, or else 0.
+/// The number that the calling thread has passed to [`Threads::enter`], or 0 for any other thread.
 pub fn current() -> usize {
     NUMBER.get()
 }
@@ -63,8 +61,9 @@ type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// A group of threads. Its owner starts each one when it is [needed](Threads::needs).
 pub struct Threads {
     runtimes: Box<[OnceLock<Handle>]>,
-    /// For each thread: the calls of [`Threads::probe`] since it was sent a task that has not run yet.
+    /// For each thread: for how many calls of [`Threads::probe`] its probe task has been waiting to run.
     probes: Box<[Arc<AtomicU64>]>,
+    /// The number of threads that have called [`Threads::enter`].
     entered: AtomicUsize,
     width: AtomicUsize,
     widened: Notify,
@@ -73,6 +72,7 @@ pub struct Threads {
 }
 
 struct LoadPeriod {
+    /// When the width was last doubled.
     widened: Instant,
     /// The start of the period, and the load of all threads since.
     since: Instant,
@@ -145,7 +145,7 @@ impl Threads {
         });
     }
 
-    /// Call it at regular ticks. Returns the most ticks for which a thread has been unable to start a task. It wakes no idle thread.
+    /// Detects blocked threads: sends each running thread a trivial task, and returns the most ticks for which such a task has been waiting. Call it once per tick. It wakes no idle thread.
     pub fn probe(&self) -> u64 {
         let probe = |(runtime, ticks): (&Handle, &Arc<AtomicU64>)| {
             let is_parked = runtime.metrics().worker_park_unpark_count(0) % 2 == 1;
@@ -161,6 +161,7 @@ impl Threads {
         self.runtimes.iter().map_while(OnceLock::get).zip(&self.probes).map(probe).max().unwrap_or(0)
     }
 
+    /// The number of the thread on which the task with this key belongs.
     fn place(&self, key: usize) -> usize {
         key % self.width.load(Relaxed).min(self.entered.load(Relaxed)).max(1)
     }
@@ -183,7 +184,7 @@ impl Threads {
             }
             (load_period.since, load_period.load) = (now, Duration::ZERO);
         }
-        // An earlier window has measured tasks that have left since.
+        // A window that began before the last widening includes tasks that have moved away since, so it must not widen again.
         let widens = load >= BUSY && start >= load_period.widened;
         self.width.store(if widens { self.runtimes.len().min(2 * width) } else { width }, Relaxed);
         if widens {
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_moves_when_the_width_changes_but_only_to_a_thread_that_runs() {
+    fn a_width_change_moves_tasks_only_to_started_threads() {
         let (threads, (report, reports)) = (Threads::new(8), channel());
         let (stop, stopped) = tokio::sync::watch::channel(());
         for number in 0..4 {

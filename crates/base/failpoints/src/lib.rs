@@ -98,15 +98,16 @@ pub fn set_all(settings: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Answers a request to the address in `GOFAIL_HTTP` with a status and a text.
-pub fn answer(method: &str, path: &str, body: &str) -> (u16, String) {
-    POINTS.answer(method, path.trim_start_matches('/'), body)
+/// Handles an HTTP request to the address in `GOFAIL_HTTP`. Returns the status code and the body.
+pub fn handle_request(method: &str, path: &str, body: &str) -> (u16, String) {
+    POINTS.handle_request(method, path.trim_start_matches('/'), body)
 }
 
 /// The failpoints that are set.
 struct Points(Mutex<BTreeMap<&'static str, Terms>>);
 
 impl Points {
+    /// Runs the next action of a failpoint. Returns the delay and the error that the caller must apply.
     fn run(&self, name: &'static str) -> (Duration, Option<String>) {
         debug_assert!(NAMES.contains(&name), "no failpoint is called {name}");
         let action = self.0.lock().get_mut(name).and_then(Terms::next);
@@ -133,7 +134,7 @@ impl Points {
         Ok(())
     }
 
-    fn answer(&self, method: &str, name: &str, body: &str) -> (u16, String) {
+    fn handle_request(&self, method: &str, name: &str, body: &str) -> (u16, String) {
         let points = || self.0.lock();
         match method {
             "PUT" => match self.set(name, body) {
@@ -172,10 +173,10 @@ mod tests {
     #[test]
     fn failpoints_are_set_listed_triggered_and_deleted() {
         let points = Points(Mutex::default());
-        assert_eq!(points.answer("PUT", "raftBeforeSave", "2*return(\"full\")->sleep(\"1m0.5s\")").0, 204);
-        assert_eq!(points.answer("PUT", "raftBeforeSave", "explode").0, 400);
-        assert_eq!(points.answer("PUT", "raftBeforeLunch", "panic").0, 400);
-        let (status, list) = points.answer("GET", "", "");
+        assert_eq!(points.handle_request("PUT", "raftBeforeSave", "2*return(\"full\")->sleep(\"1m0.5s\")").0, 204);
+        assert_eq!(points.handle_request("PUT", "raftBeforeSave", "explode").0, 400);
+        assert_eq!(points.handle_request("PUT", "raftBeforeLunch", "panic").0, 400);
+        let (status, list) = points.handle_request("GET", "", "");
         assert_eq!((status, list.lines().count()), (200, NAMES.len()));
         assert!(
             list.contains("raftBeforeSave=2*return(\"full\")->sleep(\"1m0.5s\")\nraftBeforeSaveSnap=\n"),
@@ -185,13 +186,13 @@ mod tests {
         let full = (Duration::ZERO, Some("full".to_owned()));
         let ran = [(); 3].map(|()| points.run("raftBeforeSave"));
         assert_eq!(ran, [full.clone(), full, (Duration::from_millis(60_500), None)]);
-        assert_eq!(points.answer("GET", "raftBeforeSave/count", ""), (200, "3".to_owned()));
+        assert_eq!(points.handle_request("GET", "raftBeforeSave/count", ""), (200, "3".to_owned()));
 
-        assert_eq!(points.answer("DELETE", "raftBeforeSave", "").0, 204);
-        assert_eq!(points.answer("DELETE", "raftBeforeSave", "").0, 400);
-        assert_eq!(points.answer("GET", "raftBeforeSave", "").0, 404);
+        assert_eq!(points.handle_request("DELETE", "raftBeforeSave", "").0, 204);
+        assert_eq!(points.handle_request("DELETE", "raftBeforeSave", "").0, 400);
+        assert_eq!(points.handle_request("GET", "raftBeforeSave", "").0, 404);
         assert_eq!(points.run("raftBeforeSave"), (Duration::ZERO, None));
-        assert_eq!(points.answer("POST", "raftBeforeSave", "panic").0, 405);
+        assert_eq!(points.handle_request("POST", "raftBeforeSave", "panic").0, 405);
     }
 
     #[test]

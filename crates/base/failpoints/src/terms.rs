@@ -1,4 +1,4 @@
-//! The actions of a failpoint, in gofail's syntax.
+//! Parses and evaluates the setting of a failpoint, in gofail's syntax. A setting is a list of *terms*, separated by `->`. Each term is an action with optional conditions.
 //!
 //! ```text
 //! panic                        each time
@@ -73,6 +73,7 @@ impl Terms {
         self.count
     }
 
+    /// Evaluates the terms for one hit of the failpoint, and returns the action to run.
     pub(crate) fn next(&mut self) -> Option<Action> {
         let due =
             self.terms.iter_mut().position(|(conditions, _)| conditions.iter_mut().all(Condition::holds));
@@ -99,7 +100,7 @@ fn conditions(mut text: &str) -> Option<(Vec<Condition>, &str)> {
     Some((conditions, text))
 }
 
-/// Parses the value in brackets, and whether it is quoted.
+/// Parses an action's optional argument in parentheses. Returns the argument with whether it was quoted, and the rest of the text.
 fn value(text: &str) -> Option<(Option<(&str, bool)>, &str)> {
     let Some(inner) = text.strip_prefix('(') else { return Some((None, text)) };
     if let Some(quoted) = inner.strip_prefix('"') {

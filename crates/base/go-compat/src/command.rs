@@ -12,22 +12,22 @@ pub struct Command<R: 'static> {
     pub long: &'static str,
     /// Example command lines.
     pub example: &'static str,
-    /// The heading in the help.
+    /// The heading under which the parent's help lists this command.
     pub group: &'static str,
-    /// The headings for the commands below it, in order. A command with headings leaves its flags out of the help.
+    /// The headings for the subcommands, in order. A command with headings leaves its flags out of the help.
     pub groups: &'static [&'static str],
-    /// Its own flags.
+    /// The flags of this command alone.
     pub flags: &'static [Flag],
-    /// Flags that the commands below have too.
+    /// The flags that subcommands inherit.
     pub shared: &'static [Flag],
-    /// The commands below it.
+    /// The subcommands.
     pub below: &'static [Command<R>],
-    /// The function that runs it; None for a family.
+    /// The function that runs the command; `None` for a family, which only groups subcommands.
     pub run: Option<R>,
 }
 
 impl<R> Command<R> {
-    /// The default fields.
+    /// A command with all fields empty, for use with `..Command::NONE`.
     pub const NONE: Command<R> = Command {
         usage: "",
         short: "",
@@ -41,7 +41,7 @@ impl<R> Command<R> {
         run: None,
     };
 
-    /// A command that needs no more than this.
+    /// A command without subcommands, flags or a long description.
     pub const fn leaf(usage: &'static str, short: &'static str, run: R) -> Command<R>
     where
         R: Copy,
@@ -63,7 +63,7 @@ impl<R> Command<R> {
         })
     }
 
-    /// Suggestions for an unknown name.
+    /// The subcommands whose names resemble `word`, as suggestions for an unknown name.
     pub fn like(&self, word: &str) -> Vec<&'static str> {
         let lower = word.to_lowercase();
         let is_like = |name: &&str| strsim::levenshtein(&lower, name) <= 2 || name.starts_with(&lower);
@@ -160,7 +160,7 @@ pub fn usage<R>(path: &[&'static Command<R>]) -> String {
         let own: Vec<&Flag> = last.flags.iter().chain(last.shared).collect();
         let help = format!("help for {}", last.name());
         text += &format!("\n\nFlags:\n{}", usages(&own, Some(&help)).trim_end());
-        // Flags of a root with headings are listed elsewhere.
+        // The flags of an ancestor with headings are left out here, as they are in its own help.
         let above = above.iter().filter(|command| command.groups.is_empty());
         let inherited: Vec<&Flag> = above.flat_map(|command| command.shared).collect();
         if !inherited.is_empty() {

@@ -1,9 +1,9 @@
-//! Lists as encoding/csv reads them, which pflag uses for flags with several values.
+//! Lists as Go's `encoding/csv` reads them, which the library pflag uses for flags with several values.
 
-/// The fields of the first line. A field may stand in quotes, and then has `""` for a quote.
+/// Parses the fields of the first line. A field may be quoted, and `""` inside it is a literal quote.
 ///
 /// # Errors
-/// A quote is where none can be. The message is Go's.
+/// A quote is misplaced or missing. The message is Go's.
 pub fn fields(text: &str) -> Result<Vec<String>, String> {
     let text = text.trim_start_matches(['\r', '\n']);
     let wrong = |rest: &str, what| {
@@ -43,7 +43,7 @@ pub fn fields(text: &str) -> Result<Vec<String>, String> {
     }
 }
 
-/// The line that [`fields`] reads as these.
+/// Formats fields as a line, which [`fields`] parses back.
 pub fn line(fields: &[String]) -> String {
     let quoted = |field: &String| match field.contains([',', '"', '\r', '\n']) {
         true => format!("\"{}\"", field.replace('"', "\"\"")),
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quotes_go_and_may_hold_commas() {
+    fn quoted_fields_are_unquoted_and_may_contain_commas() {
         for (text, expected) in [
             ("a,b", &["a", "b"][..]),
             (r#""a","b,c""#, &["a", "b,c"]),
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misplaced_quote_is_told_in_gos_words() {
+    fn a_misplaced_quote_returns_gos_error() {
         for (text, message) in [
             (r#"a"b"#, r#"parse error on line 1, column 2: bare " in non-quoted field"#),
             (r#""a"b"#, r#"parse error on line 1, column 4: extraneous or missing " in quoted-field"#),

@@ -7,8 +7,8 @@ use crate::quote;
 /// A second, in nanoseconds.
 pub const SECOND: i128 = 1_000_000_000;
 
-/// Why a text is no duration.
-enum Wrong {
+/// Why a text is not a duration.
+enum ParseError {
     /// A number is missing, malformed or too large.
     Invalid,
     /// A number has no unit.
@@ -23,12 +23,12 @@ enum Wrong {
 /// The text of Go's error.
 pub fn parse(text: &str) -> Result<i64, String> {
     let nanos = nanoseconds(text, go_unit, i64::MAX.into());
-    nanos.and_then(|nanos| i64::try_from(nanos).map_err(|_| Wrong::Invalid)).map_err(|wrong| {
+    nanos.and_then(|nanos| i64::try_from(nanos).map_err(|_| ParseError::Invalid)).map_err(|error| {
         let quoted = quote(text.as_bytes());
-        match wrong {
-            Wrong::Invalid => format!("time: invalid duration {quoted}"),
-            Wrong::NoUnit => format!("time: missing unit in duration {quoted}"),
-            Wrong::UnknownUnit(unit) => {
+        match error {
+            ParseError::Invalid => format!("time: invalid duration {quoted}"),
+            ParseError::NoUnit => format!("time: missing unit in duration {quoted}"),
+            ParseError::UnknownUnit(unit) => {
                 format!("time: unknown unit {} in duration {quoted}", quote(unit.as_bytes()))
             }
         }
@@ -58,7 +58,8 @@ fn go_unit(name: &str) -> Option<i128> {
     })
 }
 
-fn nanoseconds(text: &str, units: fn(&str) -> Option<i128>, longest: i128) -> Result<i128, Wrong> {
+/// Parses a duration. `units` returns the nanoseconds of a unit, and `longest` is the largest accepted magnitude.
+fn nanoseconds(text: &str, units: fn(&str) -> Option<i128>, longest: i128) -> Result<i128, ParseError> {
     let (negative, mut rest) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
         Some(b'+') => (false, &text[1..]),
@@ -68,41 +69,41 @@ fn nanoseconds(text: &str, units: fn(&str) -> Option<i128>, longest: i128) -> Re
         return Ok(0);
     }
     if rest.is_empty() {
-        return Err(Wrong::Invalid);
+        return Err(ParseError::Invalid);
     }
     let mut total: i128 = 0;
     while !rest.is_empty() {
         let (nanos, after) = component(rest, units)?;
-        total = total.checked_add(nanos).filter(|total| *total <= longest).ok_or(Wrong::Invalid)?;
+        total = total.checked_add(nanos).filter(|total| *total <= longest).ok_or(ParseError::Invalid)?;
         rest = after;
     }
     Ok(if negative { -total } else { total })
 }
 
 /// Parses one number with its unit: nanoseconds, and the rest of the text.
-fn component(text: &str, units: fn(&str) -> Option<i128>) -> Result<(i128, &str), Wrong> {
+fn component(text: &str, units: fn(&str) -> Option<i128>) -> Result<(i128, &str), ParseError> {
     let number_ends = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, rest) = text.split_at(number_ends);
     let (whole, part) = number.split_once('.').unwrap_or((number, ""));
     if (whole.is_empty() && part.is_empty()) || part.contains('.') {
-        return Err(Wrong::Invalid);
+        return Err(ParseError::Invalid);
     }
     let unit_ends = rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len());
     let (unit, rest) = rest.split_at(unit_ends);
     let unit: i128 = match unit {
-        "" => return Err(Wrong::NoUnit),
-        unit => units(unit).ok_or_else(|| Wrong::UnknownUnit(unit.to_owned()))?,
+        "" => return Err(ParseError::NoUnit),
+        unit => units(unit).ok_or_else(|| ParseError::UnknownUnit(unit.to_owned()))?,
     };
     let digits = |digits: &str| match digits {
         "" => Ok(0),
-        _ => digits.parse::<i128>().map_err(|_| Wrong::Invalid),
+        _ => digits.parse::<i128>().map_err(|_| ParseError::Invalid),
     };
-    // Eighteen decimal places of a week are less than a nanosecond.
+    // Further decimal places are below a nanosecond even for a week, and could overflow.
     let part = &part[..part.len().min(18)];
     let scale = 10_i128.pow(part.len() as u32);
     let whole = digits(whole)?.checked_mul(unit);
     let nanos = whole.and_then(|whole| whole.checked_add(digits(part).ok()? * unit / scale));
-    Ok((nanos.ok_or(Wrong::Invalid)?, rest))
+    Ok((nanos.ok_or(ParseError::Invalid)?, rest))
 }
 
 /// Formats nanoseconds as Go does: `1h30m0s`, `1.5s`, `100ms`, `0s`.
@@ -148,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_and_back() {
+    fn durations_round_trip_through_text() {
         let cases = [
             ("0", 0, "0s"),
             ("5s", 5_000_000_000, "5s"),
@@ -173,14 +174,14 @@ mod tests {
     }
 
     #[test]
-    fn days_and_weeks_are_units_only_where_they_are_asked_for() {
+    fn only_parse_with_days_accepts_days_and_weeks() {
         for (text, hours) in
             [("90m30m", 2), ("1d", 24), ("1.5d12h", 48), ("12h2w", 348), ("999999d", 23_999_976)]
         {
             assert_eq!(parse_with_days(text), Some(hours * 3_600 * SECOND), "{text}");
         }
-        for wrong in ["", "d", "1d5", "1d-1h", "1M", "1y", "99999999999999999999d", TOO_MUCH] {
-            assert_eq!(parse_with_days(wrong), None, "{wrong}");
+        for error in ["", "d", "1d5", "1d-1h", "1M", "1y", "99999999999999999999d", TOO_MUCH] {
+            assert_eq!(parse_with_days(error), None, "{error}");
         }
         assert_eq!(parse("1d"), Err("time: unknown unit \"d\" in duration \"1d\"".to_owned()));
     }
@@ -189,7 +190,7 @@ mod tests {
     const TOO_MUCH: &str = "1ns170141183460469231731687303715884105727ns";
 
     #[test]
-    fn errors_have_the_text_of_gos() {
+    fn duration_errors_have_gos_text() {
         for invalid in ["", "s", "-", "1.2.3s", ".s", "99999999999h", TOO_MUCH] {
             assert_eq!(parse(invalid), Err(format!("time: invalid duration {invalid:?}")));
         }

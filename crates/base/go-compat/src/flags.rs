@@ -11,20 +11,20 @@ pub struct Flag {
     pub name: &'static str,
     /// A letter for the short form.
     pub short: Option<char>,
-    /// The kind of its value.
+    /// The type of the flag's value.
     pub kind: Kind,
-    /// Its default.
+    /// The default value, as text.
     pub default: &'static str,
-    /// Its description.
+    /// The description in the help.
     pub help: &'static str,
     /// True for a flag that works but is neither listed nor suggested.
     pub is_hidden: bool,
 }
 
-/// The flag of every command.
+/// `--help`, which every command has.
 pub static HELP: Flag = switch("help", "").with_letter('h');
 
-/// A flag.
+/// A visible flag without a short form.
 pub const fn flag(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
     Flag { name, short: None, kind, default, help, is_hidden: false }
 }
@@ -50,7 +50,7 @@ impl Flag {
         Flag { is_hidden: true, ..self }
     }
 
-    /// True if it takes no argument of its own.
+    /// Whether the flag is boolean, and so does not consume the next word.
     pub fn is_switch(&self) -> bool {
         self.kind == Kind::Bool
     }
@@ -71,7 +71,7 @@ pub enum Kind {
     Uint32,
     /// A duration such as `10s`.
     Duration,
-    /// Words, separated by commas (CSV, so they may stand in quotes). Repeated flags add up.
+    /// Words, separated by commas (CSV, so they may be quoted). The lists of a repeated flag are concatenated.
     Words,
 }
 
@@ -120,6 +120,7 @@ fn boolean(text: &str) -> Result<bool, String> {
 #[derive(Clone, Debug, Default)]
 pub struct Flags {
     known: Vec<&'static Flag>,
+    /// The effective value of each flag that was given.
     given: BTreeMap<&'static str, String>,
     /// Every value as it was written, in order.
     written: Vec<(&'static str, String)>,
@@ -213,7 +214,7 @@ impl Flags {
         })?;
         self.written.push((flag.name, value.to_owned()));
         let value = match flag.kind {
-            // As it may stand in front of others.
+            // Normalize the list, so that the values of a repeated flag can be appended to it.
             Kind::Words => crate::csv::line(&crate::csv::fields(value)?),
             _ => value.to_owned(),
         };
@@ -270,7 +271,7 @@ impl Flags {
     pub fn words(&self, name: &str) -> Vec<String> {
         match self.text(name) {
             "" => Vec::new(),
-            // It was checked when it was set.
+            // The list was validated in `set`, so parsing cannot fail.
             text => {
                 let words = crate::csv::fields(text).unwrap_or_default();
                 words.iter().map(|word| word.trim().to_owned()).collect()
@@ -296,6 +297,7 @@ pub fn usages(flags: &[&Flag], help: Option<&str>) -> String {
     rows.iter().map(|(_, left, right)| format!("{left:<width$}   {right}\n")).collect()
 }
 
+/// The description of a flag in the help, with its default unless that is a zero value.
 fn about(flag: &Flag) -> String {
     match (flag.kind, flag.default) {
         (_, "" | "false" | "0s") | (Kind::Int | Kind::Uint | Kind::Uint32, "0") => flag.help.to_owned(),
@@ -326,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_may_stand_anywhere_and_in_every_spelling() {
+    fn flags_parse_in_any_position_and_spelling() {
         for line in
             ["a -w json b", "-wjson a b", "a b -w=json", "a --write-out json b", "--write-out=json a b"]
         {
@@ -342,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_may_have_quotes_and_add_up() {
+    fn list_flags_accept_quotes_and_repetition() {
         for line in ["--endpoints=a,b", r#"--endpoints="a","b""#, r#"--endpoints "a" --endpoints b"#] {
             assert_eq!(parse(line).unwrap().1.words("endpoints"), ["a", "b"], "{line}");
         }
@@ -351,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_told_in_pflags_words() {
+    fn invalid_flags_return_pflags_errors() {
         for (line, message) in [
             ("--nope", "unknown flag: --nope"),
             ("-x", "unknown shorthand flag: 'x' in -x"),

@@ -1,5 +1,5 @@
 //! Text in the formats of Go's standard library, for users and scripts that expect etcd's: strings, numbers,
-//! durations, system errors and command lines. Crates for these have rules and messages of their own.
+//! durations, system errors and command lines. Existing Rust crates are not used, because their rules and messages differ from Go's.
 //!
 //! | module | what it does |
 //! |---|---|
@@ -7,7 +7,7 @@
 //! | `csv` | lists in flags |
 //! | `duration` | durations such as `1h30m` |
 //! | `flags` | command lines with pflag's rules |
-//! | `page` | answers over HTTP |
+//! | `page` | HTTP responses |
 //! | `size` | sizes such as `8GiB` |
 //! | `text` | arguments that are not UTF-8 |
 #![forbid(unsafe_code)]
@@ -34,13 +34,13 @@ pub fn quote(bytes: &[u8]) -> String {
 pub fn write_quoted(bytes: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
     let start = out.len();
-    // No byte needs more than four.
+    // No input byte needs more than four bytes of output.
     out.resize(start + 4 * bytes.len(), 0);
     let room = &mut out[start..];
     let (mut read, mut written) = (0, 0);
     while let Some(&byte) = bytes.get(read) {
         let next = bytes.get(read + 1).copied().unwrap_or(0);
-        // One condition without a branch, which binary values would make unpredictable.
+        // Test for the start of a multi-byte character. `&` avoids a branch, which binary values would make unpredictable.
         if (byte >= 0xc2) & (next & 0xc0 == 0x80)
             && let Some(letter) = first_letter(&bytes[read..])
         {
@@ -110,7 +110,7 @@ fn write_letter(letter: char, room: &mut [u8]) -> usize {
     2 + digits
 }
 
-/// True unless Go escapes the character. Rust escapes the same ones, except at the beginning of a string.
+/// Whether Go prints the character unescaped. Rust's `escape_debug` escapes the same characters, except at the beginning of a string, so the character is tested after an `a`.
 fn is_printable(letter: char) -> bool {
     let mut pair = [b'a'; 5];
     let length = 1 + letter.encode_utf8(&mut pair[1..]).len();

@@ -1,4 +1,4 @@
-//! HTTP answers in the form of Go's servers.
+//! Builds HTTP responses in the form of Go's `net/http` servers.
 
 use bytes::Bytes;
 use http::header::{ALLOW, CONTENT_TYPE, LOCATION, X_CONTENT_TYPE_OPTIONS};
@@ -7,7 +7,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode};
 /// Go's content type for texts.
 pub const TEXT: &str = "text/plain; charset=utf-8";
 
-/// An answer with a body.
+/// A response with a body, whose content type is `kind`.
 pub fn reply(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
@@ -15,7 +15,7 @@ pub fn reply(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> 
     response
 }
 
-/// The answer to a method that a path does not support; `allowed` is the one that it does.
+/// The response to a method that a path does not support. `allowed` is the supported method.
 pub fn not_allowed(allowed: &Method) -> Response<Bytes> {
     let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     if let Ok(allowed) = HeaderValue::from_str(allowed.as_str()) {
@@ -24,7 +24,7 @@ pub fn not_allowed(allowed: &Method) -> Response<Bytes> {
     response
 }
 
-/// The answer to an unknown path.
+/// The response to an unknown path.
 pub fn not_found() -> Response<Bytes> {
     error(StatusCode::NOT_FOUND, "404 page not found")
 }
@@ -36,7 +36,7 @@ pub fn error(status: StatusCode, text: &str) -> Response<Bytes> {
     response
 }
 
-/// Sends a client on whose path has empty or dotted parts, such as `//health`. It keeps its method and body.
+/// If the path has empty, `.` or `..` segments, as `//health` does, returns a redirect to the normalized path. The status is 307, so the client keeps its method and body.
 pub fn to_clean_path<B>(request: &Request<B>) -> Option<Response<Bytes>> {
     let mut clean = clean_path(request.uri().path())?;
     if let Some(query) = request.uri().query() {
@@ -47,7 +47,7 @@ pub fn to_clean_path<B>(request: &Request<B>) -> Option<Response<Bytes>> {
     Some(response)
 }
 
-/// The clean form of a path; none if it is clean.
+/// The normalized form of a path; `None` if it is normalized already.
 fn clean_path(path: &str) -> Option<String> {
     let rest = path.strip_prefix('/')?;
     let dots = |part: &str| part.replace("%2e", ".").replace("%2E", ".");

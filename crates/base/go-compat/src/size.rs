@@ -11,7 +11,7 @@ pub fn parse(text: &str) -> Option<u64> {
     Some((number.parse::<f64>().ok()? * base.powi(power as i32)) as u64)
 }
 
-/// The bytes of a value with a unit, if the flag counts bytes. Any other value keeps the meaning that it has in etcd.
+/// Converts a value such as `8GiB` to bytes, if the flag `name` counts bytes. Returns `None` for any other flag and for a value without a unit, which are parsed as in etcd.
 pub fn of_flag(name: &str, value: &str) -> Option<u64> {
     let has_unit = value.ends_with(char::is_alphabetic);
     parse(value).filter(|_| has_unit && counts_bytes(name))

@@ -1,7 +1,6 @@
 //! Carries arbitrary bytes in strings. Keys and values need not be UTF-8, but flags are parsed as strings.
 //!
-//! An invalid byte becomes one of 256 unused characters at the end of Unicode, and a byte again in the request.
-//! Python treats command-line arguments in a similar way.
+//! [`of`] maps each invalid byte to one of the last 256 code points of Unicode, and [`bytes`] maps it back when a request is built. Python treats command-line arguments in a similar way.
 
 use bytes::Bytes;
 
@@ -55,7 +54,7 @@ pub(crate) fn write_bytes(text: &str, bytes: &mut Vec<u8>) {
 /// Whether all bytes are visible ASCII characters or spaces.
 #[inline(never)]
 pub fn is_printable_ascii(bytes: &[u8]) -> bool {
-    // Without an early exit, this crate's level of optimisation gives vector instructions.
+    // `fold` has no early exit, unlike `all`, so the compiler vectorizes it at this crate's optimization level.
     bytes.iter().fold(true, |all, byte| all & (b' '..=b'~').contains(byte))
 }
 
@@ -64,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_bytes_come_back() {
+    fn arbitrary_bytes_round_trip_through_strings() {
         for given in [&b"plain"[..], b"a\xff\xfe\x00b", "\u{10ffff}\u{10ff00}é".as_bytes(), b"\xc3", b""] {
             assert_eq!(bytes(&of(given)), given);
         }

@@ -1,11 +1,11 @@
-//! Namespaces and CustomResourceDefinitions: the objects whose deletion deletes other objects first.
+//! *Containers* are the Kubernetes objects whose deletion first deletes other objects: Namespaces, and CustomResourceDefinitions (*definitions* for short). This module maps between a container and the keys of its objects.
 
 use crate::Path;
 
 const NAMESPACES: &str = "namespaces/";
 const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions/";
 
-/// The built-in groups that appear in keys. They have no definitions.
+/// The built-in API groups that appear in keys. They have no CustomResourceDefinitions.
 const BUILT_IN: [&str; 2] = ["apiextensions.k8s.io", "apiregistration.k8s.io"];
 
 /// A Namespace or a CustomResourceDefinition.
@@ -13,9 +13,9 @@ const BUILT_IN: [&str; 2] = ["apiextensions.k8s.io", "apiregistration.k8s.io"];
 pub struct Container {
     /// The API server's `--etcd-prefix`, with a slash at its end.
     pub root: Vec<u8>,
-    /// False for a definition.
+    /// True for a Namespace, and false for a CustomResourceDefinition.
     pub is_namespace: bool,
-    /// Such as `shop` or `widgets.example.com`.
+    /// The object's name, such as `shop` or `widgets.example.com`.
     pub name: String,
 }
 
@@ -30,7 +30,7 @@ impl Container {
         Container { root: root.to_vec(), is_namespace: false, name: name.to_owned() }
     }
 
-    /// The container that a key names by its end. Only the caller can know whether the rest is a root.
+    /// The container that is stored at `key`, if the key ends like that of a container. The start of the key becomes `root`, and the caller must check that it really is an API server's prefix.
     pub fn at(key: &[u8]) -> Option<Container> {
         let (folder, name) = key.split_at(key.iter().rposition(|byte| *byte == b'/')? + 1);
         let name = str::from_utf8(name).ok()?;
@@ -39,7 +39,7 @@ impl Container {
         namespace.or_else(|| root(DEFINITIONS).map(|root| Container::definition(root, name)))
     }
 
-    /// The containers that an object needs: its Namespace and its definition, if it has them.
+    /// The containers of the object at `path`: its Namespace and its definition, if it has them.
     pub fn around(path: &Path<'_>) -> Vec<Container> {
         let mut all = Vec::new();
         if !path.namespace.is_empty() {
@@ -51,13 +51,13 @@ impl Container {
         all
     }
 
-    /// Its own key.
+    /// The key at which the container itself is stored.
     pub fn key(&self) -> Vec<u8> {
         let folder = if self.is_namespace { NAMESPACES } else { DEFINITIONS };
         self.below_root(&format!("{folder}{}", self.name))
     }
 
-    /// The longest prefix that all its objects have.
+    /// The longest key prefix that all objects in the container share.
     pub fn prefix(&self) -> Vec<u8> {
         match self.name.split_once('.').filter(|_| !self.is_namespace) {
             Some((resource, group)) => self.below_root(&format!("{group}/{resource}/")),
@@ -65,7 +65,7 @@ impl Container {
         }
     }
 
-    /// Whether a key is that of one of its objects.
+    /// Whether `key` is the key of an object in this container.
     pub fn holds(&self, key: &[u8]) -> bool {
         Path::parse(&self.root, key).is_some_and(|path| Container::around(&path).contains(self))
     }

@@ -38,6 +38,7 @@ pub(crate) fn object(bytes: &[u8]) -> Option<Map<String, Value>> {
     Some(object)
 }
 
+/// Decodes a message with the fields in `schema`. `None` if it is malformed or nested too deeply.
 fn message(bytes: &[u8], schema: &[Field], depth: usize) -> Option<Map<String, Value>> {
     if depth > MAX_DEPTH {
         return None;
@@ -89,6 +90,7 @@ fn known(field: &Field, values: &[Wire<'_>], depth: usize) -> Option<Value> {
     }
 }
 
+/// Converts one encoded value of a known type. `None` if the encoding does not match the type.
 fn typed(kind: Type, value: Wire<'_>, depth: usize) -> Option<Value> {
     let text = |bytes: &[u8]| str::from_utf8(bytes).ok().map(Value::from);
     let bytes = match (kind, value) {
@@ -140,7 +142,7 @@ fn guess(value: Wire<'_>, depth: usize) -> Value {
     };
     let is_printable = |text: &&str| text.chars().all(|char| !char.is_control() || "\n\r\t".contains(char));
     let text = str::from_utf8(bytes).ok().filter(is_printable);
-    // The tag of a string in field 1 is a line break.
+    // A leading line break suggests a nested message, because 0x0a is also the tag of a string in field 1.
     let is_text = text.is_some_and(|text| !text.starts_with('\n'));
     let nested = if is_text { None } else { message(bytes, &[], depth) };
     nested.map(Value::Object).or(text.map(Value::from)).unwrap_or_else(|| base64(bytes))

@@ -13,7 +13,7 @@ use crate::{Owner, Stored};
 /// The default of the API server's `--etcd-prefix`.
 pub const ROOT: &str = "/registry/";
 
-/// The folders that are not named after their resource.
+/// The key prefixes (*folders*) that are not named after their resource, each with that resource.
 const FOLDERS: [(&str, &str); 5] = [
     ("services/specs/", "services"),
     ("services/endpoints/", "endpoints"),
@@ -31,7 +31,7 @@ const SHORT_NAMES: &str = "all=cronjobs all=daemonsets all=deployments all=horiz
     quota=resourcequotas rc=replicationcontrollers rs=replicasets sa=serviceaccounts sc=storageclasses sts=statefulsets \
     svc=services vac=volumeattributesclasses";
 
-/// The resources that running processes keep current. An old Lease can give an election two leaders.
+/// The resources that running processes keep renewing. Restoring an old Lease can give an election two leaders.
 const LEASES: [&str; 3] = ["leases", "masterleases", "peerserverleases"];
 
 /// The resources that are recognized below any root, each with the number of parts that follow it in a key.
@@ -71,7 +71,7 @@ impl<'a> Path<'a> {
     /// its value.
     pub fn find(root: &[u8], key: &'a [u8], value: &[u8]) -> Option<Path<'a>> {
         let given = Path::parse(root, key);
-        // No name has a slash, so the real root is longer if this one does.
+        // Object names have no slash. If the parsed name has one, the real root is longer than `root`.
         if given.is_some_and(|path| !path.name.contains('/')) {
             return given;
         }
@@ -85,7 +85,7 @@ impl<'a> Path<'a> {
                 Stored::Object(object) => object.get("apiVersion").and_then(Value::as_str).map(str::to_owned),
                 Stored::Encrypted(_) | Stored::Damaged(_) => None,
             };
-            // A custom resource can have the same plural. Its key has its group.
+            // A custom resource can have the same plural. It is recognized by its API group, which precedes the plural in the key.
             let group = version.as_deref().and_then(|version| version.split_once('/'));
             let is_custom = group.is_some_and(|(group, _)| above.ends_with(format!("/{group}").as_bytes()));
             (!is_custom).then_some(path)
@@ -176,17 +176,17 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Whether it selects by namespace or kind.
+    /// Whether the selection filters by namespace or kind.
     pub fn is_of_objects(&self) -> bool {
         !self.namespace.is_empty() || !self.kinds.is_empty()
     }
 
-    /// Whether it has every key.
+    /// Whether the selection includes every key.
     pub fn is_all(&self) -> bool {
         !self.is_of_objects() && self.excluded.is_empty()
     }
 
-    /// Whether it has this key.
+    /// Whether the selection includes `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         let is_wanted = |path: Path<'_>| {
             let namespace = if path.is_namespace() { path.name } else { path.namespace };

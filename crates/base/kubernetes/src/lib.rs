@@ -13,7 +13,7 @@
 //! | `yaml` | prints the tree |
 //! | `metadata` | reads only the UID, the owners and the deletion mark |
 //! | `keys` | splits keys, and selects them by namespace and kind |
-//! | `container` | Namespaces and definitions, and the keys of their objects |
+//! | `container` | Namespaces and CustomResourceDefinitions, and the keys of their objects |
 //!
 //! Values come from clients, so any bytes are accepted, and the output has no control characters except line breaks.
 
@@ -50,7 +50,7 @@ const CONTEXT: usize = 3;
 /// After this time a diff is finished with more changed lines than necessary.
 const DIFF_TIME: Duration = Duration::from_secs(1);
 
-/// Selects the parts that are hidden by default.
+/// Which of the parts that are hidden by default should be shown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Show {
     /// The contents of Secrets.
@@ -80,7 +80,7 @@ pub fn encryption_key(value: &[u8]) -> Option<&[u8]> {
     Some(&rest[..end])
 }
 
-/// What no other Service may have, such as `IP 10.96.0.7` and `node port 30080`. Empty unless the value is a readable Service.
+/// The cluster IPs and node ports of a Service, which no other Service may have, such as `IP 10.96.0.7` and `node port 30080`. Empty unless the value is a readable Service.
 pub fn service_addresses(value: &[u8]) -> BTreeSet<String> {
     let Some(Stored::Object(object)) = Stored::parse(value) else { return BTreeSet::new() };
     let spec = object.get("spec").unwrap_or(&Value::Null);
@@ -92,7 +92,7 @@ pub fn service_addresses(value: &[u8]) -> BTreeSet<String> {
     ips.chain(ports.map(|port| format!("node port {port}"))).collect()
 }
 
-/// Whether [`render`] gives a text when it hides secrets.
+/// Whether [`render`] returns a text for this value while secrets are hidden.
 pub fn can_render(value: &[u8]) -> bool {
     Stored::parse(value).is_some()
 }
@@ -110,8 +110,7 @@ pub fn render_pair(before: &[u8], after: &[u8], show: Show) -> [Option<Rendered>
     [old.and_then(|old| old.render(None, show)), new]
 }
 
-/// The line diff of two versions of a key, as [`diff_lines`] prints it. An empty value stands for a key that did not exist. None
-/// unless all other sides are objects. Managed fields are included if nothing else differs.
+/// The line diff of two versions of a key, as [`diff_lines`] prints it. An empty value means that the key did not exist. `None` if both values are empty, or a non-empty one is not an object. Managed fields are included if nothing else differs.
 pub fn diff(before: &[u8], after: &[u8], show: Show) -> Option<String> {
     let [old, new] = render_pair(before, after, show);
     if old.is_none() && new.is_none() {

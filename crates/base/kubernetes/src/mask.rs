@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 /// The annotation in which `kubectl apply` keeps a copy of the object, data included.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// The beginnings of the annotations that are shown. Any other can be a copy of the data, which deployment tools keep.
+/// The name prefixes of the annotations that are shown. Any other annotation can be a copy of the data, which deployment tools keep.
 const HARMLESS: [&str; 3] = ["kubernetes.io/service-account.", "meta.helm.sh/", "cert-manager.io/"];
 
 pub(crate) fn is_secret(object: &Map<String, Value>) -> bool {
@@ -18,6 +18,7 @@ pub(crate) fn is_secret(object: &Map<String, Value>) -> bool {
 pub(crate) fn may_be_secret(value: &[u8]) -> bool {
     let has =
         |text: &[u8]| value.contains(&text[0]) && value.windows(text.len()).any(|window| window == text);
+    // The second pattern is the field `kind: "Secret"` in protobuf.
     let is_protobuf = value.starts_with(crate::decode::MAGIC) || has(b"\x12\x06Secret");
     let has_data = || has(b"\"data\"") || has(b"\"stringData\"") || has(LAST_APPLIED.as_bytes());
     is_protobuf || (has(b"\"apiVersion\"") || has(b"\"Secret\"")) && has_data()
@@ -32,6 +33,7 @@ pub(crate) fn secret(object: &mut Map<String, Value>, previous: Option<&Map<Stri
             ("metadata", Value::Object(metadata)) => {
                 for (name, value) in metadata {
                     let old = old.and_then(|old| old.get(name));
+                    // A numeric name is a protobuf field that the schema lacks.
                     if name.parse::<u32>().is_ok() {
                         hide(value, old, false);
                     } else if name == "annotations" {
@@ -70,7 +72,7 @@ fn hide(value: &mut Value, previous: Option<&Value>, is_base64: bool) {
     *value = format!("(hidden, {})", describe(size, has_changed)).into();
 }
 
-/// What may be said about a value that cannot be shown.
+/// Describes a hidden value by its size, and by whether it has changed.
 pub(crate) fn describe(size: usize, has_changed: bool) -> String {
     format!("{size} byte{}{}", if size == 1 { "" } else { "s" }, if has_changed { ", changed" } else { "" })
 }

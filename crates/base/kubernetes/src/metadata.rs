@@ -1,4 +1,4 @@
-//! The identity, the owners and the deletion mark of an object. An undo needs them for every key, so nothing else is decoded.
+//! Reads only the UID, the owners and the deletion mark of a stored object. `cairn undo` needs them for every key that it restores, so the rest is not decoded.
 
 use serde::Deserialize;
 
@@ -8,11 +8,11 @@ use crate::{compression, decode};
 /// The part of an object's metadata that decides whether Kubernetes keeps it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Metadata {
-    /// It differs between objects that had the same name at different times.
+    /// The object's UID, which differs between objects that had the same name at different times.
     pub uid: String,
     /// The garbage collector deletes the object when all of these are gone.
     pub owners: Vec<Owner>,
-    /// Whether it has a `deletionTimestamp`.
+    /// Whether the object has a `deletionTimestamp`.
     pub is_terminating: bool,
 }
 
@@ -22,9 +22,9 @@ pub struct Metadata {
 pub struct Owner {
     /// The owner's [`Metadata::uid`].
     pub uid: String,
-    /// Such as `apps/v1`.
+    /// The owner's API version, such as `apps/v1`.
     pub api_version: String,
-    /// Such as `ReplicaSet`.
+    /// The owner's kind, such as `ReplicaSet`.
     pub kind: String,
     /// The owner's name. Its namespace is that of the object, if it has one.
     pub name: String,
@@ -43,7 +43,7 @@ pub fn metadata(value: &[u8]) -> Option<Metadata> {
     Some(metadata)
 }
 
-/// The numbers are those of `ObjectMeta` and `OwnerReference`. Every stored kind has its metadata in field 1.
+/// Reads the metadata of an object in protobuf. The field numbers are those of `ObjectMeta` and `OwnerReference`. Every stored kind has its metadata in field 1.
 fn of_protobuf(envelope: &[u8]) -> Option<Metadata> {
     let (_, _, content) = decode::envelope(envelope)?;
     let content = wire::fields(content)?;
@@ -84,7 +84,7 @@ fn of_json(value: &[u8]) -> Option<Metadata> {
         owner_references: Option<Vec<Owner>>,
         deletion_timestamp: Option<String>,
     }
-    // The search is much faster than a parser that fails, and other clients store JSON too.
+    // Other clients store JSON too. A substring search rejects their values much faster than the parser would.
     let text = str::from_utf8(value).ok().filter(|text| text.contains("\"apiVersion\""))?;
     let Object { metadata, .. } = serde_json::from_str(text).ok()?;
     Some(Metadata {

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A field is `number:name:type`. A field without a name is inlined into its parent, and one with `?` is omitted when it has its
-//! zero value, which Go encodes in protobuf all the same. `[]` marks a list and `{}` a map with string keys. A message of another
+//! zero value, although Go does encode that value in protobuf. `[]` marks a list and `{}` a map with string keys. A message of another
 //! section is written as `v1.PodSpec`.
 
 use std::collections::HashMap;

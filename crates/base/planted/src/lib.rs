@@ -1,8 +1,6 @@
-//! Bugs to be planted on purpose, one at a time, to see that the simulator finds them.
+//! Deliberate bugs, enabled one at a time, to check that the simulator finds them.
 //!
-//! A line of shipping code that a promise rests on asks [`is`] whether that promise is to be broken.
-//! Without the feature `armed`, which only the simulator turns on, the answer is `false` at compile
-//! time and the question costs nothing. With it, the environment variable `PLANTED` names the bug.
+//! Product code that keeps a correctness guarantee calls [`is`], and breaks the guarantee if it returns true. Without the feature `armed`, which only the simulator enables, [`is`] is a constant `false` and costs nothing. With that feature, the environment variable `PLANTED` names the bug.
 #![forbid(unsafe_code)]
 
 pub mod work;

@@ -37,7 +37,7 @@ pub enum Advice {
     Normal,
     /// Without read-ahead.
     Random,
-    /// Not soon: its cached pages can be dropped.
+    /// The file will not be read soon, so its cached pages can be dropped.
     DontNeed,
 }
 

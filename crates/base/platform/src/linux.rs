@@ -20,12 +20,13 @@ use rustix::thread::{CapabilitySet, capabilities};
 
 use crate::Advice;
 
+/// The error with which Linux file systems report corrupt metadata.
 pub(crate) const CORRUPT_FILE_SYSTEM: Option<Errno> = Some(Errno::UCLEAN);
 
-/// The types of ext4, XFS and Btrfs.
+/// The `statfs` magic numbers of ext4, XFS and Btrfs.
 const LOCAL_FILE_SYSTEMS: [u32; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
 
-/// The types of NFS, CIFS, SMB2, Ceph and tmpfs, which use no disk of this machine.
+/// The `statfs` magic numbers of NFS, CIFS, SMB2, Ceph and tmpfs, which use no disk of this machine.
 const DISKLESS_FILE_SYSTEMS: [u32; 5] = [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x00c3_6400, 0x0102_1994];
 
 pub(crate) fn allocate(file: &File, size: u64) -> io::Result<()> {
@@ -89,6 +90,7 @@ pub fn devices_of(file: &File) -> Vec<OsString> {
     devices_below(format!("/sys/dev/block/{}:{}", fs::major(device), fs::minor(device)).as_ref())
 }
 
+/// The name of the block device at this path in `/sys`, and the names of all devices that it is built on.
 pub(crate) fn devices_below(device: &Path) -> Vec<OsString> {
     let Ok(mut device) = device.canonicalize() else { return Vec::new() };
     if device.join("partition").exists() {
@@ -98,11 +100,9 @@ pub(crate) fn devices_below(device: &Path) -> Vec<OsString> {
     parts.flat_map(|part| devices_below(&part.path())).chain(device.file_name().map(Into::into)).collect()
 }
 
-/// Removes a file, and returns it open for writing if no process has it open under this name. `scratch` is an empty
-/// directory in the same file system, which is removed too. After an error, the file is at `path`, in `scratch` or removed.
+/// Removes a file. If no process has it open under this name, returns it open for writing, so that the caller can safely truncate or reuse it. `scratch` is an empty directory in the same file system, which is removed too. After an error, the file is at `path`, in `scratch` or removed.
 ///
-/// An open file keeps its directory alive, and inotify reports the deletion of a directory only after that. Each call
-/// checks this with a handle of its own. (`F_SETLEASE` would need unsafe code.)
+/// To detect readers, the file is moved into a new directory, which is then deleted. inotify reports that deletion only once no file in the directory is open. Each call first verifies this behavior with a handle of its own: the event must be absent while that handle is open, and arrive when it is closed. (`F_SETLEASE` would need unsafe code.)
 pub fn remove_and_take(path: &Path, scratch: &Path) -> io::Result<Option<File>> {
     let reader = File::open(path)?;
     // Readers on other machines cannot be seen.

@@ -1,7 +1,6 @@
 //! Reads a file on threads that must not wait for the disk.
 //!
-//! Linux can refuse a read that is not in the page cache. Some file systems cannot tell, such as overlayfs and tmpfs, and even a
-//! refusal waits while the device's queue is full. So after a read that has waited, all reads are refused for a hundred times as long.
+//! Linux can refuse a read that is not in the page cache (`RWF_NOWAIT`). But some file systems do not support that, such as overlayfs and tmpfs, and even a refusal blocks while the device's queue is full. So after a read that has blocked, this module refuses all reads for a hundred times as long as that read lasted.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -11,35 +10,35 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
-/// A read that takes so long has waited for the disk, or only for a core.
+/// A read that lasts this long has waited, either for the disk or only for a core. [`has_fetched`] decides which.
 const SLOW: Duration = Duration::from_micros(500);
 
-/// One that takes so long counts as a wait in any case, since the kernel does not count the bytes of all file systems.
+/// A read that lasts this long always counts as a wait for the disk, since the kernel's I/O counters miss some file systems.
 const VERY_SLOW: Duration = Duration::from_millis(100);
 
 /// Reads are refused for this multiple of a wait, within a limit.
 const PAUSE_FACTOR: u32 = 100;
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
-/// The part of a file that is in the page cache.
+/// A file whose reads succeed only if they need not wait for the disk.
 #[derive(Debug)]
 pub struct CachedFile {
     file: File,
     /// Whether the file system can refuse a read.
     can_refuse: AtomicBool,
     opened: Instant,
-    /// In microseconds since then.
+    /// Until when reads are refused, in microseconds since `opened`.
     paused_until: AtomicU64,
 }
 
 impl CachedFile {
-    /// Reads of this handle and its clones no longer change the file's access time, which can wait for a journal.
+    /// Wraps a file. Reads through this handle and its clones no longer update the access time, because that update can wait for the file system's journal.
     pub fn new(file: File) -> CachedFile {
         crate::keep_access_time(&file);
         CachedFile { file, can_refuse: true.into(), opened: Instant::now(), paused_until: 0.into() }
     }
 
-    /// Fills `out`. False if that could wait, or has failed; an ordinary read then reports the error.
+    /// Fills `out` from `offset`. Returns false if the read could block, or has failed. The caller then repeats it as an ordinary read, which reports any error.
     pub fn read(&self, offset: u64, out: &mut [u8]) -> bool {
         self.unless_paused(
             || self.opened.elapsed(),
@@ -58,6 +57,7 @@ impl CachedFile {
         )
     }
 
+    /// Runs `read` unless reads are paused, and begins a pause if it has waited for the disk. Tests replace `now` and `has_fetched`.
     fn unless_paused(
         &self,
         now: impl Fn() -> Duration,
@@ -78,7 +78,7 @@ impl CachedFile {
     }
 }
 
-/// Whether this thread has read from a disk since it last asked. True if the system does not tell.
+/// Whether this thread has read from a disk since the last call. True if the system does not report that.
 fn has_fetched() -> bool {
     thread_local! {
         static FETCHED: Cell<u64> = const { Cell::new(0) };
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_take_a_hundredth_of_the_time_and_a_busy_core_pauses_nothing() {
+    fn disk_waits_pause_reads_and_cpu_waits_do_not() {
         let micros = Duration::from_micros;
         for (took, has_fetched, is_paused) in
             [(20, true, false), (5_000, false, false), (5_000, true, true), (200_000, false, true)]

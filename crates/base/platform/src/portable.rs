@@ -1,4 +1,4 @@
-//! The fallback for each call in `linux.rs`.
+//! The fallback for each call in `linux.rs`, for other operating systems. `linux.rs` documents what each call is for.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -23,7 +23,7 @@ pub(crate) fn allocate(file: &File, size: u64) -> io::Result<()> {
 /// Does nothing: advice is optional.
 pub fn advise(_: &File, _: Advice) {}
 
-/// False, so that the caller reads the part.
+/// Always false, because the page cache cannot be queried. The caller then reads that part of the file.
 pub fn is_cached(_: &File, _: Range<u64>) -> bool {
     false
 }

@@ -1,7 +1,7 @@
 //! Stops the writing of a large file before its disk is full, since a member exits if one of its own writes finds no space.
 //!
 //! The length of a file does not predict the space that it occupies: the file system may compress it. So the free space is
-//! measured while the file grows. Only where nothing is compressed does a known length stop the file before it begins.
+//! measured while the file grows. A known length can reject a file in advance only on a file system that never compresses.
 //!
 //! Free space is always that of the file's directory. XFS and ext4 report a project quota only for directories.
 
@@ -19,8 +19,7 @@ const STEP: u64 = 1 << 20;
 
 static SPARES_ROOT_BLOCKS: AtomicBool = AtomicBool::new(false);
 
-/// Keeps all guards of this process out of the blocks that ext4 reserves for root. A running member needs that: their number
-/// includes some that not even root gets, so a copy into them can fill the disk.
+/// Makes every [`SpaceGuard`] of this process treat the blocks that ext4 reserves for root as unavailable. A running member needs that: the reported number includes some blocks that not even root can use, so a copy that relies on them can fill the disk.
 pub fn spare_root_blocks() {
     SPARES_ROOT_BLOCKS.store(true, Ordering::Relaxed);
 }
@@ -30,11 +29,12 @@ pub fn free_bytes(directory: &Path) -> Option<u64> {
     available(rustix::fs::statvfs(directory))
 }
 
-/// False if the files in this directory certainly occupy their length.
+/// Whether the file system of this directory may compress files. If not, a file occupies at least its length.
 pub fn may_compress(directory: &Path) -> bool {
     !File::open(directory).is_ok_and(|directory| occupies_length(&directory))
 }
 
+/// Whether the file is on a file system that is known not to compress.
 fn occupies_length(file: &File) -> bool {
     const EXT4_XFS_AND_TMPFS: [i128; 3] = [0xEF53, 0x5846_5342, 0x0102_1994];
     rustix::fs::fstatfs(file).is_ok_and(|disk| EXT4_XFS_AND_TMPFS.contains(&disk.f_type.into()))
@@ -58,7 +58,7 @@ fn directory_of(file: &File) -> Option<PathBuf> {
     (path.pop() && path.metadata().ok()?.dev() == device).then_some(path)
 }
 
-/// The bytes by which `file` may grow. Only on ext4 do root's blocks count: Btrfs reports unusable ones in the same way.
+/// The bytes by which `file` may grow. For root, the reserved blocks count as free, but only on ext4: Btrfs reports unusable blocks in the same way.
 pub(crate) fn room(file: &File) -> Option<u64> {
     let is_ext4 = || rustix::fs::fstatfs(file).is_ok_and(|disk| disk.f_type == 0xEF53);
     let disk = directory_of(file).map_or_else(|| rustix::fs::fstatvfs(file), rustix::fs::statvfs);
@@ -84,13 +84,13 @@ impl SpaceGuard {
     /// The bytes that usually stay free.
     pub const RESERVE: u64 = 16 << 20;
 
-    /// Leaves [`SpaceGuard::RESERVE`], or a quarter of the present free space if that is less.
+    /// A guard that keeps [`SpaceGuard::RESERVE`] free, or a quarter of the present free space if that is less.
     pub fn new(file: File) -> SpaceGuard {
         let free = room(&file).unwrap_or(0);
         SpaceGuard::leaving(file, Self::RESERVE.min(free / 4))
     }
 
-    /// Leaves so many bytes.
+    /// A guard that keeps `reserve` bytes free.
     pub fn leaving(file: File, reserve: u64) -> SpaceGuard {
         SpaceGuard { file, reserve, credit: 0, unsynced: 0 }
     }
@@ -121,7 +121,7 @@ impl SpaceGuard {
             if self.credit < bytes && self.unsynced == 0 {
                 return Err(stopped(free, ""));
             } else if self.credit < bytes {
-                // Until the sync, a file system may count these bytes in full, or not at all.
+                // Sync and measure again: until then, the free space may or may not reflect the unsynced bytes.
                 self.file.sync_data()?;
                 self.unsynced = 0;
             }

@@ -1,13 +1,13 @@
-//! Prometheus' standard metrics of the process, from `/proc`. Without it there are none.
+//! Prometheus' standard metrics of the process, read from `/proc`. On a system without `/proc`, most are absent.
 //!
-//! The feature `process` of the crate `prometheus` has fewer: no network, no limit of memory, CPU time in whole seconds.
+//! The feature `process` of the crate `prometheus` is not used, because it lacks the network and memory-limit metrics, and counts CPU time in whole seconds.
 #![forbid(unsafe_code)]
 
 use std::fs;
 
 use prometheus::{Counter, Gauge, Registry};
 
-/// Adds all numbers that the system has, as they are now.
+/// Registers every available metric with its current value. The values are not updated afterwards.
 ///
 /// # Panics
 /// The registry has metrics with these names.
@@ -40,7 +40,7 @@ pub fn register(registry: &Registry) {
             );
         }
     }
-    // Without a limit it is the highest number, as in Go's client.
+    // An unlimited address space is reported as `u64::MAX`, as in Prometheus' Go client.
     let most = rustix::process::getrlimit(rustix::process::Resource::As).current.unwrap_or(u64::MAX);
     report("process_virtual_memory_max_bytes", "Limit of virtual memory, in bytes.", most as f64);
     if let Ok(open) = fs::read_dir("/proc/self/fd") {
@@ -77,6 +77,7 @@ fn octets(netstat: &str) -> Option<(f64, f64)> {
     Some((value("InOctets")?, value("OutOctets")?))
 }
 
+/// The fields of `/proc/self/stat` that the metrics need.
 struct Stat {
     cpu_ticks: u64,
     start_ticks: u64,
@@ -108,7 +109,7 @@ mod tests {
     use super::{Stat, octets};
 
     #[test]
-    fn bytes_are_found_by_the_names_above_them() {
+    fn netstat_octets_are_found_by_column_name() {
         let text = "TcpExt: A InOctets\nTcpExt: 1 2\nIpExt: InPkts InOctets OutOctets\nIpExt: 3 40 50\n";
         assert_eq!(octets(text), Some((40.0, 50.0)));
         assert_eq!(octets("TcpExt: A\nTcpExt: 1\n"), None);

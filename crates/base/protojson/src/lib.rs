@@ -32,7 +32,7 @@ pub enum Style {
     Protobuf,
     /// As by Go's `encoding/json`, as in etcdctl: both are numbers.
     Go,
-    /// The same, with the IDs of clusters and members as hexadecimal strings.
+    /// Like `Go`, with the IDs of clusters and members as hexadecimal strings.
     GoWithHexIds,
 }
 
@@ -93,7 +93,7 @@ impl Object {
     /// Writes the next fields, which must be complete.
     ///
     /// # Errors
-    /// They are malformed.
+    /// The encoded fields are malformed.
     pub fn write_fields(&mut self, mut encoded: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
         while !encoded.is_empty() {
             let tag = varint(&mut encoded)?;

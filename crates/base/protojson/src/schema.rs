@@ -1,6 +1,6 @@
 //! The fields of all messages in `proto/`.
 //!
-//! The table is built from the plain descriptors, because the pool of `prost-reflect` would take longer than a short command.
+//! The table is built from the plain descriptors, because the pool of `prost-reflect` would need longer to build than a short command runs.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -11,7 +11,7 @@ use prost_reflect::prost_types::{
     DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet,
 };
 
-/// A field of etcd 3.8. Readers of JSON refuse fields that they do not know, unlike those of protobuf, so it is never written.
+/// A field that etcd adds only in 3.8, as (message, field). It is never written, because JSON readers, unlike protobuf readers, refuse unknown fields.
 const LATER: (&str, &str) = ("etcdserverpb.ResponseHeader", "leader_id");
 
 /// The fields that `--hex` applies to.
@@ -29,7 +29,7 @@ static MESSAGES: LazyLock<Vec<(String, Vec<Field>)>> = LazyLock::new(|| {
     all.messages.iter().map(|message| (message.name.clone(), all.fields(message))).collect()
 });
 
-/// A type of message.
+/// A message type, as its index in the table of all messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Kind(usize);
 
@@ -51,7 +51,7 @@ impl Kind {
 #[derive(Debug)]
 pub(crate) struct Field {
     pub(crate) number: u64,
-    /// The text before its first value, such as `"kvs":[`.
+    /// The JSON text before the field's first value, such as `"kvs":[`.
     pub(crate) opening: String,
     pub(crate) kind: Type,
     pub(crate) is_list: bool,
@@ -70,7 +70,7 @@ pub(crate) enum Type {
     Uint64,
     Fixed64,
     Double,
-    /// With the quoted name of each number.
+    /// An enum, with the quoted name of each number.
     Enum(BTreeMap<i32, String>),
     Text,
     Bytes,

@@ -32,6 +32,7 @@ pub(crate) fn read(text: &str) -> Option<Written> {
     Some(Written { day, clock, offset: if zone.is_empty() { None } else { Some(offset(zone)?) } })
 }
 
+/// Parses the day at the start of `text`, and returns it with the rest of the text.
 fn day(text: &str) -> (Day, &str) {
     if let Some(rest) = text.strip_prefix("today") {
         return (Day::Today, rest);
@@ -39,7 +40,7 @@ fn day(text: &str) -> (Day, &str) {
     if let Some(rest) = text.strip_prefix("yesterday") {
         return (Day::Yesterday, rest);
     }
-    // A year of two digits could also be a day.
+    // Require a year of four digits, since two digits could also be a day.
     match NaiveDate::parse_and_remainder(text, "%Y-%m-%d") {
         Ok((date, rest)) if text.find('-') == Some(4) && !rest.starts_with(['-', '+']) => {
             (Day::Date(date), rest.strip_prefix('t').unwrap_or(rest))
@@ -60,6 +61,7 @@ fn time_of_day(text: &str) -> Option<NaiveTime> {
 
 const TWELVE_HOURS: [&str; 2] = ["%I:%M %p", "%I:%M:%S%.f %p"];
 
+/// Parses a zone such as `z`, `utc+1` or `+01:00` into seconds east of UTC.
 fn offset(text: &str) -> Option<i32> {
     let rest = text.strip_prefix("utc").or_else(|| text.strip_prefix("gmt")).unwrap_or(text);
     if rest.is_empty() || text == "z" {

@@ -1,4 +1,4 @@
-//! Times that are given by how long ago they are.
+//! Parses relative times, such as `10 minutes ago` and `-1h30m`.
 
 use go_compat::duration::{SECOND, parse_with_days};
 

@@ -45,15 +45,15 @@ pub struct Time {
 /// Why a text is not a time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// It has none of the accepted forms.
+    /// The text has none of the accepted forms.
     Unreadable(String),
-    /// The clock showed it twice, because daylight saving time ended.
+    /// The local time occurred twice, because daylight saving time ended.
     Ambiguous(Time, Time),
-    /// The clock skipped it, because daylight saving time began.
+    /// The local time does not exist, because daylight saving time began.
     Skipped(String),
-    /// It ends in the name of a zone other than UTC.
+    /// The text ends in the name of a zone other than UTC.
     ZoneName(String),
-    /// It has no zone of its own, and the variable `TZ` names one that this machine has no file for.
+    /// The text has no zone, and the variable `TZ` names a zone that this machine has no file for.
     UnknownZone(String),
 }
 

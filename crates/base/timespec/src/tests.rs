@@ -19,7 +19,7 @@ fn echo(text: &str, now: &str) -> String {
 const NOON: &str = "2026-12-21T12:00:00+01:00";
 
 #[test]
-fn times_are_parsed_as_people_type_them() {
+fn all_accepted_time_forms_parse() {
     let cases: [(&str, &[&str]); 14] = [
         ("2026-12-21 12:00:00 +01:00", &["now", " Now ", "12:00", "12 pm"]),
         ("2026-12-21 11:50:00 +01:00", &["10m", "10 minutes ago", "10m ago", "10min", "-10m", "600000ms"]),
@@ -76,7 +76,7 @@ fn the_repeated_and_the_skipped_hour_are_refused() {
 }
 
 #[test]
-fn every_echo_is_parsed_as_the_same_time() {
+fn a_printed_time_parses_back_to_the_same_time() {
     for seconds in (utc("2026-03-28T00:00:00Z")..utc("2026-10-27T00:00:00Z")).step_by(1_799) {
         let time = Time { seconds, nanos: 0, offset: berlin(seconds), is_relative: false };
         assert_eq!(parse_in(&time.to_string(), 0, &|_| -3_600), Ok(time));

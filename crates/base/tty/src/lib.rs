@@ -1,10 +1,9 @@
 //! Keeps the text of users from acting on a terminal or in a shell.
 //!
-//! **Problem.** Whoever may write a key, or name a member, chooses bytes that an operator's command prints. A terminal obeys some of
-//! them, and a shell obeys others when the operator pastes a printed command.
+//! **Problem.** Any client that may write a key, or name a member, chooses bytes that an operator's command prints. A terminal interprets some of these bytes, and a shell interprets others when the operator pastes a printed command.
 //!
 //! **Idea.** Everything is printed through a [`Stream`], which passes it to [`printable`] if it leads to a terminal. So a command need
-//! not know which parts of a message are foreign. Every variable word of a printed command comes from [`shell::word`].
+//! not know which parts of a message are untrusted. Every variable word of a printed command comes from [`shell::word`].
 //!
 //! Cairn's own colours and cursor movements are made here, around escaped text. `crates/cairn/tests/printing.rs` checks that no other
 //! crate prints directly, or has escape sequences or shell quoting of its own.
@@ -49,7 +48,7 @@ pub fn painted(colour: &str, text: &str) -> String {
     format!("\x1b[{colour}m{}\x1b[0m", printable(text.as_bytes()))
 }
 
-/// As [`std::eprint`], through [`stderr`]. It ignores errors, because a lost message must not end a command.
+/// As [`std::eprint`], through [`stderr`]. It ignores errors, because a lost message must not abort a command.
 #[macro_export]
 macro_rules! eprint {
     ($($format:tt)+) => {{
@@ -76,7 +75,7 @@ mod tests {
 
     /// Text is escaped for its width in a table, and again when the table is printed.
     #[test]
-    fn no_two_bytes_leave_a_control_character_or_are_escaped_twice() {
+    fn escaping_removes_control_characters_and_is_idempotent() {
         for bytes in (0..=u16::MAX).map(u16::to_be_bytes) {
             let text = printable(&bytes);
             assert!(

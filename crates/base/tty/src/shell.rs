@@ -1,4 +1,4 @@
-//! The words of command lines.
+//! Quotes text as single words of a shell command line.
 
 use std::path::Path;
 
@@ -25,7 +25,7 @@ pub fn path(path: &Path) -> String {
     word(path.as_os_str().as_encoded_bytes())
 }
 
-/// A word for a script or a file, whose reader may not know `$'…'`. It keeps control characters, so it is not for printing.
+/// Quotes a word for a script or a file, whose shell may not support `$'…'`. The result keeps control characters, so it is not safe to print.
 pub fn portable(text: &str) -> String {
     // zsh expands `=name` to the path of a program.
     let needs_quotes = text.is_empty() || text.starts_with('=') || !text.as_bytes().iter().all(is_plain);
@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shell_reads_every_word_as_it_was() {
+    fn quoted_words_survive_the_shell_unchanged() {
         let mut keys: Vec<Vec<u8>> = (1..=255).map(|byte| vec![b'a', byte, b'1']).collect();
         keys.extend(["", "~", "=a", "$HOME", "žluť it's", "\u{202e}\u{9b}", "a\\n\n"].map(Vec::from));
         let words: Vec<String> = keys.iter().map(|key| word(key)).collect();

@@ -41,22 +41,22 @@ impl<T: Write + AsFd> Stream<T> {
         Stream { to, is_terminal, escapes: is_terminal && !PASSES_BYTES.load(Relaxed) }
     }
 
-    /// Whether it leads to a terminal.
+    /// Whether the stream is a terminal.
     pub fn is_terminal(&self) -> bool {
         self.is_terminal
     }
 
-    /// Whether it leads to a terminal that knows escape sequences.
+    /// Whether the stream is a terminal that supports escape sequences.
     pub fn is_screen(&self) -> bool {
         self.is_terminal && knows_escapes(std::env::var_os("TERM").as_deref())
     }
 
-    /// Whether it shows colours, and the user has not turned them off.
+    /// Whether the stream supports colours, and the user has not turned them off.
     pub fn has_colours(&self) -> bool {
         self.is_screen() && std::env::var_os("NO_COLOR").is_none()
     }
 
-    /// The stream for text whose parts are all [`printable`] or [`painted`](crate::painted).
+    /// Turns escaping off. Use it only for text whose parts are all [`printable`] or [`painted`](crate::painted).
     #[must_use]
     pub fn unescaped(self) -> Self {
         Stream { escapes: false, ..self }
@@ -85,7 +85,7 @@ impl<T: Write + AsFd> Stream<T> {
         self.control("\x1b[2J")
     }
 
-    /// Puts a page in the place of the one before, without a flicker: from the upper left corner, each line to its end, then all below.
+    /// Replaces the screen's contents without flicker: moves the cursor home, overwrites each line, and erases whatever is left.
     ///
     /// # Errors
     /// The stream is closed.
@@ -93,6 +93,7 @@ impl<T: Write + AsFd> Stream<T> {
         self.control(&format!("\x1b[H{}\x1b[J", printable(page.as_bytes()).replace('\n', "\x1b[K\n")))
     }
 
+    /// Writes text without escaping it, and flushes.
     fn control(&mut self, text: &str) -> io::Result<()> {
         self.to.write_all(text.as_bytes()).and_then(|()| self.to.flush())
     }
@@ -117,7 +118,7 @@ impl<T: AsFd> AsFd for Stream<T> {
     }
 }
 
-/// Editors and build tools call their terminals `dumb`.
+/// Whether a terminal with this `TERM` supports escape sequences. Editors and build tools set it to `dumb`.
 fn knows_escapes(term: Option<&OsStr>) -> bool {
     term.is_some_and(|term| !term.is_empty() && term != "dumb")
 }
@@ -127,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn colours_need_a_terminal_that_knows_them() {
+    fn colours_need_a_terminal_with_escape_sequences() {
         assert!(knows_escapes(Some(OsStr::new("xterm-256color"))));
         for term in [None, Some(""), Some("dumb")] {
             assert!(!knows_escapes(term.map(OsStr::new)), "{term:?}");

@@ -1,17 +1,16 @@
-//! The access log: a JSON object a line, in a file or another output of its own.
+//! The access log (`--access-log`): one JSON object per line, in an output that is separate from the server log.
 //!
 //! ```text
 //! {"ts":"2026-12-22T14:05:00.123456Z","method":"/etcdserverpb.KV/Put","op":"put","key":"/a","revision":7,"code":"OK",
 //!  "remote":"10.0.0.7:41522","user-agent":"grpc-go/1.71.1","user":"ann","duration":"1.2ms"}
 //! ```
 //!
-//! The names are those of etcd's log where it has them. A call with one operation has it among its own fields, and one with several
-//! has a list of them. What does not fit into a line follows in others, so nothing is left out.
+//! Fields have the names that etcd's log uses, where it has them. A request with one operation has that operation's fields at the top level, and a request with several has a list. Operations that do not fit into one line continue in further lines, so none is omitted.
 //!
 //! | Field | Contains |
 //! |---|---|
-//! | `op` | `put`, `delete`, `range` or `watch`; missing if the request only names its keys |
-//! | `key`, `range_end`, `deleted` | the key or range, and the number of deleted keys; missing if the request was refused unread |
+//! | `op` | `put`, `delete`, `range` or `watch`; missing if the request names keys, but has executed no operation on them |
+//! | `key`, `range_end`, `deleted` | the key or range, and the number of deleted keys; missing if the request was refused before it was decoded |
 //! | `ops`, `keys` | the executed operations of a transaction, or the keys that it names if it has executed none |
 //! | `forwarded-for`, `common-name` | the header of a proxy, and the name in the client's certificate |
 //! | `lease` | the lease that was granted or revoked; the leader logs an expiry with the method `lease-expired` |
@@ -36,25 +35,25 @@ use super::line::{json, timestamp};
 use super::queue::Queue;
 use super::{JOURNAL, Journal};
 
-/// The bytes of lines that may wait for a slow disk. Further ones are lost.
+/// The most bytes of lines that are queued for a slow disk. Further lines are dropped.
 const QUEUE_BYTES: usize = 8 * 1024 * 1024;
 
-/// Operations in one line.
+/// The most operations in one line.
 const OPERATIONS: usize = 256;
 
-/// The bytes of a key that are shown.
+/// The most bytes of a key that are logged.
 const KEY_BYTES: usize = 4_096;
 
-/// How often the log tells that lines are lost.
-const TELL: Duration = Duration::from_secs(60);
+/// The shortest interval between two warnings in the server log that lines were dropped.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long lines wait for `logrotate` to create the new file after it has renamed the old one.
 const ROTATION_WAIT: Duration = Duration::from_millis(500);
 
-/// Only the owner may read it.
+/// The mode of a new access log file: only the owner may read it.
 const MODE: u32 = 0o600;
 
-/// The queue of this process, which is emptied at its end.
+/// The queue of access log lines. It is flushed before the process exits.
 static QUEUE: OnceLock<Queue> = OnceLock::new();
 
 /// Opens the access log; None if `output` is empty.
@@ -69,7 +68,7 @@ pub(crate) fn open(output: &str, level: AccessLevel) -> Result<Option<AccessLog>
     let target = Target::open(output).map_err(|error| {
         format!("couldn't open --access-log {output:?}: {}", go_compat::system_words(&error))
     })?;
-    let loss = Arc::new(Loss { counts: Arc::clone(&counts), told: AtomicU64::new(0), began: Instant::now() });
+    let loss = Arc::new(Loss { counts: Arc::clone(&counts), next_warning: AtomicU64::new(0), began: Instant::now() });
     let writer = Writer { target, loss: Arc::clone(&loss) };
     let queue = Queue::start(vec![Box::new(writer)], QUEUE_BYTES, |_| String::new());
     if QUEUE.set(queue).is_err() {
@@ -87,14 +86,14 @@ pub(crate) fn open(output: &str, level: AccessLevel) -> Result<Option<AccessLog>
     Ok(Some(AccessLog { level, write: Arc::new(write), counts }))
 }
 
-/// Writes what waits, before the process exits.
+/// Writes the queued lines, before the process exits.
 pub(super) fn drain() {
     if let Some(queue) = QUEUE.get() {
         queue.drain();
     }
 }
 
-/// A JSON object under construction. Whatever is empty or zero is left out.
+/// A JSON object under construction. Empty texts and zero numbers are omitted.
 struct Object(String);
 
 impl Object {
@@ -119,7 +118,7 @@ impl Object {
         }
     }
 
-    /// A key as text. One that is no text is in base64, with a name that says so.
+    /// Adds a key as text, truncated after [`KEY_BYTES`]. A shorter key that is not UTF-8 is encoded in base64, and the field's name gets the suffix `-base64`.
     fn key(&mut self, name: &str, key: &[u8]) {
         let shown = &key[..key.len().min(KEY_BYTES)];
         match std::str::from_utf8(shown) {
@@ -129,8 +128,8 @@ impl Object {
         }
     }
 
-    /// An operation of an entry with this revision.
-    fn operation(&mut self, operation: &KeyOperation, of_entry: i64) {
+    /// Adds the fields of an operation. Its revision is omitted if it equals `entry_revision`, which the line already has.
+    fn operation(&mut self, operation: &KeyOperation, entry_revision: i64) {
         let KeyOperation { kind, key, range_end, deleted, revision, .. } = operation;
         self.text(
             "op",
@@ -147,7 +146,7 @@ impl Object {
         if *kind == OperationKind::Delete {
             self.raw("deleted", deleted);
         }
-        if *revision != of_entry {
+        if *revision != entry_revision {
             self.number("revision", *revision);
         }
     }
@@ -157,7 +156,7 @@ impl Object {
     }
 }
 
-/// Hands the lines of an entry to `push`.
+/// Formats an entry as one or more lines, and passes each to `push`.
 fn lines(entry: &AccessEntry<'_>, now: SystemTime, push: impl Fn(String)) {
     let mut parts = entry.operations.chunks(OPERATIONS);
     let mut part = parts.next().unwrap_or_default();
@@ -203,12 +202,12 @@ fn line(entry: &AccessEntry<'_>, operations: &[KeyOperation], now: SystemTime) -
     line.end() + "\n"
 }
 
-/// Counts lines that are lost, and tells of them.
+/// Counts the lines that are dropped, and warns of them in the server log.
 struct Loss {
     counts: Arc<AccessCounts>,
     began: Instant,
-    /// The second after `began` from which on it may be told again.
-    told: AtomicU64,
+    /// The earliest time for the next warning, in seconds after `began`.
+    next_warning: AtomicU64,
 }
 
 impl Loss {
@@ -216,8 +215,8 @@ impl Loss {
         let lost = self.counts.lost.fetch_add(lines, Ordering::Relaxed) + lines;
         *self.counts.last_loss.lock() = Some(Instant::now());
         let now = self.began.elapsed().as_secs();
-        if now >= self.told.load(Ordering::Relaxed) {
-            self.told.store(now + TELL.as_secs(), Ordering::Relaxed);
+        if now >= self.next_warning.load(Ordering::Relaxed) {
+            self.next_warning.store(now + WARNING_INTERVAL.as_secs(), Ordering::Relaxed);
             tracing::warn!(
                 lost,
                 error = why,
@@ -229,10 +228,9 @@ impl Loss {
 
 /// Where lines go.
 enum Target {
-    /// A file that is found by its name, which `logrotate` may give to another file. `is_detached` is set while the name
-    /// cannot be opened.
+    /// A regular file, which `logrotate` may rename and replace. `is_detached` is set while `path` cannot be opened.
     File { path: PathBuf, file: File, is_detached: bool },
-    /// Anything without a size.
+    /// An output that is not rotated: a standard stream, the journal, a pipe or a device.
     Stream(Box<dyn Write + Send>),
 }
 
@@ -252,7 +250,7 @@ impl Target {
         })
     }
 
-    /// Switches files if the name no longer refers to the open one. If that fails, the old one stays in use.
+    /// Reopens the path if it no longer refers to the open file. If that fails, the old file stays in use.
     ///
     /// `logrotate` with `create` renames the file and then creates its successor, and moves aside a file that appeared in
     /// between. So a missing file is created here only after `wait`. Lines queue meanwhile, because the renamed file may be
@@ -277,7 +275,7 @@ impl Target {
         }
     }
 
-    /// Writes lines, and returns how many bytes of them. A line of which only a part fits is taken back.
+    /// Writes lines. Returns the bytes that were written, and the error if that is not all. A partly written line is truncated from the file again.
     fn write(&mut self, lines: &[u8]) -> (usize, io::Result<()>) {
         let mut written = 0;
         while written < lines.len() {
@@ -309,7 +307,7 @@ fn append(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).mode(MODE).open(path)
 }
 
-/// Writes lines, and counts what became of them. It never fails, because the caller could not handle an error.
+/// Writes lines, and counts how many were written and dropped. It never returns an error, because the queue's thread could not handle one.
 struct Writer {
     target: Target,
     loss: Arc<Loss>,
@@ -351,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_says_who_did_what_and_leaves_out_what_is_empty() {
+    fn a_line_has_user_and_operation_and_omits_empty_fields() {
         let put = KeyOperation::on(OperationKind::Put, "/a\"b".into());
         let entry = AccessEntry {
             method: "/etcdserverpb.KV/Put",
@@ -376,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn many_operations_take_several_lines_and_none_is_left_out() {
+    fn many_operations_are_split_over_several_lines() {
         let operations: Vec<KeyOperation> = (0..600).map(|number| delete(format!("k{number}"))).collect();
         let lines = written(&AccessEntry { operations: &operations, lease: 26, ..AccessEntry::default() });
         let values: Vec<serde_json::Value> =
@@ -387,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_are_no_text_are_whole_and_long_ones_are_cut() {
+    fn binary_keys_are_encoded_and_long_keys_are_truncated() {
         let operations = [delete([0xff, 0]), delete("x".repeat(5_000))];
         let line = written(&AccessEntry { operations: &operations, ..AccessEntry::default() }).remove(0);
         let line: serde_json::Value = serde_json::from_str(&line).unwrap();
@@ -396,19 +394,19 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_a_request_only_names_are_no_operations() {
+    fn keys_without_an_executed_operation_are_logged_as_keys() {
         let operations = ["a", "b"].map(|key| KeyOperation::on(OperationKind::Named, key.into()));
         let line = written(&AccessEntry { operations: &operations, ..AccessEntry::default() }).remove(0);
         assert!(line.contains(r#""keys":[{"key":"a"},{"key":"b"}]"#) && !line.contains("ops"), "{line}");
     }
 
     fn writer(path: &Path) -> Writer {
-        let loss = Loss { counts: Arc::default(), told: AtomicU64::new(0), began: Instant::now() };
+        let loss = Loss { counts: Arc::default(), next_warning: AtomicU64::new(0), began: Instant::now() };
         Writer { target: Target::open(path.to_str().unwrap()).unwrap(), loss: Arc::new(loss) }
     }
 
     #[test]
-    fn a_renamed_file_has_a_successor_and_a_truncated_one_goes_on() {
+    fn logging_continues_after_a_rename_or_a_truncation() {
         let directory = tempfile::tempdir().unwrap();
         let (path, old) = (directory.path().join("a.log"), directory.path().join("a.log.1"));
         let mut log = writer(&path);
@@ -455,7 +453,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn a_full_disk_costs_lines_which_are_counted() {
+    fn lines_dropped_on_a_full_disk_are_counted() {
         let mut log = writer(Path::new("/dev/full"));
         log.write_all(b"1\n2\n3\n").unwrap();
         let count = |count: &AtomicU64| count.load(Ordering::Relaxed);

@@ -1,11 +1,8 @@
-//! The log in systemd's journal, in its native protocol: a datagram for each line.
+//! Writes the log to systemd's journal, in its native protocol: one datagram for each line.
 //!
-//! As with etcd, the message is the whole line. Its level becomes the priority, and its crate the package. A line above
-//! the size of the socket's buffer is handed over in a sealed file in memory. Lines that the journal does not accept go to
-//! stderr.
+//! As with etcd, the journal's `MESSAGE` is the whole line. The line's level becomes `PRIORITY`, and the crate that logged it becomes `PACKAGE`. A line that exceeds the socket's buffer is passed as a sealed memory file (memfd). Lines that the journal does not accept go to stderr.
 //!
-//! No crate stands in for this: `tracing-journald` has its own idea of a message, and `libsystemd` brings a dozen crates
-//! and one fixed socket, which tests cannot replace.
+//! No library is used: `tracing-journald` formats messages differently, and `libsystemd` has a dozen dependencies and a fixed socket path, which tests cannot replace.
 
 use std::io::{self, Write};
 use std::os::unix::net::UnixDatagram;
@@ -43,12 +40,12 @@ impl Journal {
     }
 
     fn send(&self, line: &str) -> io::Result<()> {
-        let Head { priority, room } = Head::of(line);
+        let Head { priority, package } = Head::of(line);
         let mut entry = Vec::with_capacity(line.len() + 96);
         for (field, value) in
-            [("PRIORITY", priority), ("PACKAGE", room), ("SYSLOG_IDENTIFIER", &self.name), ("MESSAGE", line)]
+            [("PRIORITY", priority), ("PACKAGE", package), ("SYSLOG_IDENTIFIER", &self.name), ("MESSAGE", line)]
         {
-            // The format for values with several lines, which suits all values.
+            // The protocol's length-prefixed format, which is needed for values with line breaks and works for all values.
             entry.extend_from_slice(field.as_bytes());
             entry.push(b'\n');
             entry.extend_from_slice(&(value.len() as u64).to_le_bytes());
@@ -70,7 +67,7 @@ impl Write for Journal {
         let lines = std::mem::replace(&mut self.rest, rest);
         for line in String::from_utf8_lossy(&lines).lines() {
             if self.send(line).is_err() {
-                // The journal has stopped.
+                // The journal has probably stopped, so the line goes to stderr.
                 eprintln!("{line}");
             }
         }
@@ -91,8 +88,8 @@ fn is_too_long(error: &io::Error) -> bool {
 struct Head<'a> {
     /// syslog's number for the level.
     priority: &'static str,
-    /// The directory of the source file.
-    room: &'a str,
+    /// The directory of the source file that has logged the line, which begins with the crate's name.
+    package: &'a str,
 }
 
 impl<'a> Head<'a> {
@@ -115,8 +112,8 @@ impl<'a> Head<'a> {
             "panic" | "fatal" => "2",
             _ => "6",
         };
-        let room = caller.and_then(|caller| caller.rsplit_once('/')).map_or("", |(room, _)| room);
-        Self { priority, room }
+        let package = caller.and_then(|caller| caller.rsplit_once('/')).map_or("", |(package, _)| package);
+        Self { priority, package }
     }
 }
 
@@ -159,11 +156,11 @@ mod tests {
         journal.write_all(one.as_bytes()).unwrap();
         journal.write_all(other.as_bytes()).unwrap();
         let mut buffer = [0; 1024];
-        for (line, priority, room) in lines {
+        for (line, priority, package) in lines {
             let length = journald.recv(&mut buffer).unwrap();
             let expected = [
                 ("PRIORITY", priority),
-                ("PACKAGE", room),
+                ("PACKAGE", package),
                 ("SYSLOG_IDENTIFIER", "cairn"),
                 ("MESSAGE", line),
             ];
@@ -206,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_journal_there_is_none_to_write_to() {
+    fn opening_a_missing_journal_fails() {
         let directory = tempfile::tempdir().unwrap();
         assert!(Journal::at(&directory.path().join("socket")).is_err());
     }

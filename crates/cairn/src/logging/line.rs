@@ -1,4 +1,4 @@
-//! A line of the log, in zap's format.
+//! Formats a line of the server log as etcd's logging library zap does, as JSON or as `--log-format=console`:
 //!
 //! ```text
 //! {"level":"info","ts":"2026-11-20T05:46:02.123456Z","caller":"server/run.rs:42","msg":"…","name":"default"}
@@ -14,9 +14,9 @@ use chrono::{DateTime, SecondsFormat};
 use serde_json::Value;
 use settings::note::Level;
 
-use super::{Format, people};
+use super::{Format, human_format};
 
-/// Dependencies, whose events below level warn are not written.
+/// The third-party crates, whose events below level warn are not written.
 const FOREIGN: [&str; 11] =
     ["axum", "h2", "hyper", "hyper_util", "mio", "object_store", "redb", "rustls", "tokio", "tonic", "tower"];
 
@@ -35,7 +35,7 @@ pub(super) struct Line {
     message: String,
     /// The fields, as JSON without the braces.
     fields: String,
-    /// The fields of a line for people.
+    /// The fields, if the line has the human-readable format.
     plain: Vec<(String, Value)>,
 }
 
@@ -48,7 +48,7 @@ impl Line {
                 format!("{{\"level\":\"{name}\",\"ts\":\"{time}\",\"caller\":{},\"msg\":", json(&caller))
             }
             Format::Console => format!("{time}\t{name}\t{caller}\t"),
-            Format::People { .. } => String::new(),
+            Format::HumanReadable { .. } => String::new(),
         };
         Line { format, level, at, head, message: String::new(), fields: String::new(), plain: Vec::new() }
     }
@@ -58,7 +58,7 @@ impl Line {
         message.clone_into(&mut self.message);
     }
 
-    /// Adds a field with text. `tracing` calls the message `message`.
+    /// Adds a text field. A field named `message` sets the line's message, since `tracing` passes the message under that name.
     pub(super) fn text(&mut self, name: &str, value: &str) {
         if name == "message" {
             self.message(value);
@@ -72,7 +72,7 @@ impl Line {
         let (colon, comma) = match self.format {
             Format::Json => (":", ","),
             Format::Console => (": ", ", "),
-            Format::People { .. } => return self.plain.push((name.to_owned(), value)),
+            Format::HumanReadable { .. } => return self.plain.push((name.to_owned(), value)),
         };
         if !self.fields.is_empty() {
             self.fields.push_str(comma);
@@ -109,13 +109,13 @@ impl Line {
                 }
                 head.push('\n');
             }
-            Format::People { is_coloured } => return people::line(level, at, &message, &plain, is_coloured),
+            Format::HumanReadable { is_coloured } => return human_format::line(level, at, &message, &plain, is_coloured),
         }
         head
     }
 }
 
-/// A text as JSON.
+/// Quotes a text as a JSON string, and also escapes the characters that are unsafe on a terminal.
 pub(super) fn json(text: &str) -> String {
     let quoted = Value::from(text).to_string();
     if !quoted.contains(is_unsafe) {
@@ -132,18 +132,17 @@ fn is_unsafe(char: char) -> bool {
         || matches!(char, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// `server/run.rs` for `crates/member/server/src/run.rs`. Paths of dependencies are cut to their last two parts, as zap
-/// does.
+/// Shortens a source path: `crates/member/server/src/run.rs` becomes `server/run.rs`. Paths of dependencies are cut to their last two parts, as zap does.
 fn short(file: &str) -> String {
     let parts: Vec<&str> = file.split(['/', '\\']).collect();
     let own = parts.iter().rposition(|part| *part == "crates").map(|at| &parts[at + 1..]);
-    // Most crates have the folder of their group above them.
+    // Most crates are in the folder of a layer, such as `member`, which is omitted.
     let own = own.map(|own| if own.get(2) == Some(&"src") { &own[1..] } else { own });
     let kept: Vec<&str> = own.unwrap_or(&parts).iter().copied().filter(|part| *part != "src").collect();
     kept[if own.is_some() { 0 } else { kept.len().saturating_sub(2) }..].join("/")
 }
 
-/// Formats a time in UTC with microseconds: `2026-11-20T05:46:02.123456Z`. One that no calendar has becomes 1970.
+/// Formats a time in UTC with microseconds: `2026-11-20T05:46:02.123456Z`. A time that is out of range becomes the start of 1970.
 pub(super) fn timestamp(at: SystemTime) -> String {
     let since = at.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     let second = i64::try_from(since.as_secs()).ok();
@@ -217,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn crates_of_cairn_are_no_dependencies() {
+    fn own_crates_do_not_count_as_dependencies() {
         assert!(is_foreign("h2::codec::framed_read"));
         assert!(is_foreign("hyper"));
         assert!(!is_foreign("server::run"));

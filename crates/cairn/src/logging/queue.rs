@@ -1,8 +1,6 @@
 //! The queue between the threads that log and the thread that writes.
 //!
-//! Logging never blocks. If the outputs are slow, the queue grows up to a limit in bytes. Then new lines are dropped,
-//! and their number is told once there is room: a server that stops because nobody reads its log would be worse.
-//! [`Queue::drain`] writes the rest before the process exits.
+//! Logging never blocks, because a server must not stop when its log is not read. If the outputs are slow, the queue grows up to a limit in bytes. Further lines are dropped, and their number is logged with the next write. [`Queue::drain`] writes the remaining lines before the process exits.
 
 use std::collections::VecDeque;
 use std::io::Write;
@@ -30,14 +28,14 @@ struct State {
     bytes: usize,
     /// The number of lines dropped since the last write.
     dropped: u64,
-    /// The number of lines added to the queue, and of lines written.
+    /// The number of lines that were added to the queue.
     pushed: u64,
+    /// The number of lines that were written.
     written: u64,
 }
 
 impl Queue {
-    /// Starts the thread that writes all lines to all outputs. `limit` is in bytes. `dropped` gets the number of lines that were
-    /// dropped, and returns what is to be written about that.
+    /// Starts the thread that writes all lines to all outputs. `limit` is the queue's size in bytes. `dropped` receives the number of dropped lines, and returns the text that reports them.
     pub(crate) fn start(
         outputs: Vec<Box<dyn Write + Send>>,
         limit: usize,
@@ -60,7 +58,7 @@ impl Queue {
         }
         state.bytes += line.len();
         state.pushed += 1;
-        // Otherwise the thread knows already, and each notification is a system call.
+        // Only the first line wakes the thread, since each notification is a system call.
         let is_first = state.lines.is_empty();
         state.lines.push_back(line);
         drop(state);
@@ -90,7 +88,7 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write(&self, mut outputs: Vec<Box<dyn Write + Send>>, tell_dropped: impl Fn(u64) -> String) {
+    fn write(&self, mut outputs: Vec<Box<dyn Write + Send>>, report_dropped: impl Fn(u64) -> String) {
         let mut state = self.lock();
         loop {
             while state.lines.is_empty() {
@@ -103,7 +101,7 @@ impl Shared {
             let dropped = std::mem::take(&mut state.dropped);
             drop(state);
             if dropped > 0 {
-                text += &tell_dropped(dropped);
+                text += &report_dropped(dropped);
             }
             for output in &mut outputs {
                 // An error of the log cannot be logged.

@@ -1,11 +1,11 @@
-//! Log rotation.
+//! Rotates the server log's file by size.
 //!
-//! Old files have the names of etcd's library, for programs that collect them: `etcd.log` is renamed to
+//! Old files are named as etcd names them, for programs that collect them: `etcd.log` is renamed to
 //! `etcd-2026-11-20T05-46-02.123.log`, with the time of the rotation, and compressed to
 //! `etcd-2026-11-20T05-46-02.123.log.gz`. A separate thread removes and compresses old files, at the start and after
 //! each rotation.
 //!
-//! Errors of the log cannot be logged. If a rotation fails, the file grows, and the next line tries again. The thread
+//! Errors of the log cannot be logged. If a rotation fails, the file grows, and the next line retries. The thread
 //! repeats a failed removal or compression at its next run.
 
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -31,7 +31,7 @@ pub(super) struct Rotating {
     file: File,
     /// The size of `file`, in bytes.
     size: u64,
-    /// Wakes the thread for old files; None if they are all kept as they are.
+    /// Wakes the thread that removes and compresses old files; `None` if the rules need neither.
     upkeep: Option<SyncSender<()>>,
 }
 
@@ -39,7 +39,7 @@ impl Rotating {
     /// Opens or creates the file, and creates missing directories.
     ///
     /// # Errors
-    /// The system's error.
+    /// The file or its directory cannot be created or opened.
     pub(super) fn open(path: &Path, rules: Rules) -> io::Result<Rotating> {
         if let Some(directory) = path.parent() {
             fs::create_dir_all(directory)?;
@@ -130,16 +130,16 @@ impl Names {
 
     /// An unused name for a file that is rotated now.
     fn unused(&self, now: SystemTime, local_time: bool) -> PathBuf {
-        let taken = |path: &PathBuf| path.exists() || packed(path).exists();
+        let taken = |path: &PathBuf| path.exists() || gzip_path(path).exists();
         let name = |millis| {
-            let at = moment(now + Duration::from_millis(millis), local_time);
+            let at = timestamp(now + Duration::from_millis(millis), local_time);
             self.directory.join(format!("{}{at}{}", self.prefix, self.suffix))
         };
         (0..1000).map(name).find(|path| !taken(path)).unwrap_or_else(|| name(0))
     }
 
     /// The time in the name of an old file, compressed or not.
-    fn moment<'a>(&self, name: &'a str) -> Option<&'a str> {
+    fn timestamp<'a>(&self, name: &'a str) -> Option<&'a str> {
         let name = name.strip_suffix(".gz").unwrap_or(name);
         let at = name.strip_prefix(&self.prefix)?.strip_suffix(&self.suffix)?;
         let shape = |byte: u8| if byte.is_ascii_digit() { b'0' } else { byte };
@@ -147,8 +147,8 @@ impl Names {
     }
 }
 
-/// The time in a name. Names sort by time, except when clocks are set back.
-fn moment(at: SystemTime, local_time: bool) -> String {
+/// Formats a time for a file name. The names sort by time, unless the clock was set back.
+fn timestamp(at: SystemTime, local_time: bool) -> String {
     const SHAPE: &str = "%Y-%m-%dT%H-%M-%S%.3f";
     match local_time {
         true => DateTime::<Local>::from(at).format(SHAPE).to_string(),
@@ -163,18 +163,18 @@ fn upkeep(path: PathBuf, rules: Rules) -> Option<SyncSender<()>> {
     }
     let (wake, woken) = sync_channel(1);
     let _ = wake.try_send(());
-    let tend = move || {
+    let clean_up = move || {
         while woken.recv().is_ok() {
-            tend(&path, &rules, SystemTime::now());
+            clean_up(&path, &rules, SystemTime::now());
         }
     };
     // Without the thread, old files accumulate, but the log continues.
-    let _ = std::thread::Builder::new().name("log-upkeep".to_owned()).spawn(tend);
+    let _ = std::thread::Builder::new().name("log-upkeep".to_owned()).spawn(clean_up);
     Some(wake)
 }
 
 /// Removes old files beyond the limits, and compresses the others if configured.
-fn tend(path: &Path, rules: &Rules, now: SystemTime) {
+fn clean_up(path: &Path, rules: &Rules, now: SystemTime) {
     let names = Names::of(path);
     let here = if names.directory.as_os_str().is_empty() { Path::new(".") } else { &names.directory };
     let Ok(entries) = fs::read_dir(here) else { return };
@@ -182,7 +182,7 @@ fn tend(path: &Path, rules: &Rules, now: SystemTime) {
         .flatten()
         .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file()))
         .filter_map(|entry| {
-            Some((names.moment(&entry.file_name().to_string_lossy())?.to_owned(), entry.path()))
+            Some((names.timestamp(&entry.file_name().to_string_lossy())?.to_owned(), entry.path()))
         })
         .collect();
     // Newest first.
@@ -190,7 +190,7 @@ fn tend(path: &Path, rules: &Rules, now: SystemTime) {
     let too_old = rules
         .max_days
         .and_then(|days| now.checked_sub(DAY.saturating_mul(u32::try_from(days).unwrap_or(u32::MAX))))
-        .map(|oldest| moment(oldest.max(SystemTime::UNIX_EPOCH), rules.local_time));
+        .map(|oldest| timestamp(oldest.max(SystemTime::UNIX_EPOCH), rules.local_time));
     let mut kept: Vec<String> = Vec::new();
     for (at, path) in full {
         // A file that is being compressed has two names and counts once.
@@ -210,7 +210,7 @@ fn tend(path: &Path, rules: &Rules, now: SystemTime) {
 fn compress(path: &Path) -> io::Result<()> {
     let mut plain = File::open(path)?;
     let mode = plain.metadata()?.permissions().mode() & 0o777;
-    let target = packed(path);
+    let target = gzip_path(path);
     let pack = |plain: &mut File| {
         let file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&target)?;
         file.set_permissions(Permissions::from_mode(mode))?;
@@ -227,7 +227,7 @@ fn compress(path: &Path) -> io::Result<()> {
     }
 }
 
-fn packed(path: &Path) -> PathBuf {
+fn gzip_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".gz");
     PathBuf::from(name)

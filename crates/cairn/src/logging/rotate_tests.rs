@@ -23,7 +23,7 @@ fn at(day: u64) -> SystemTime {
 fn filled(days: u64) -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
     for day in 0..days {
-        let name = format!("a-{}.log", moment(at(day), false));
+        let name = format!("a-{}.log", timestamp(at(day), false));
         fs::write(directory.path().join(name), format!("day {day}\n")).unwrap();
     }
     for other in ["a.log", "a-b.log", "a-1970-01-01T00-00-00.log", "ab-1970-01-01T00-00-00.000.log"] {
@@ -35,7 +35,7 @@ fn filled(days: u64) -> tempfile::TempDir {
 /// The days of the remaining full files, with `.gz` for compressed ones.
 fn left(directory: &Path) -> Vec<String> {
     let names = Names::of(Path::new("a.log"));
-    let full = listing(directory).into_iter().filter(|name| names.moment(name).is_some());
+    let full = listing(directory).into_iter().filter(|name| names.timestamp(name).is_some());
     full.map(|name| name[10..12].to_owned() + if name.ends_with(".gz") { ".gz" } else { "" }).collect()
 }
 
@@ -107,18 +107,18 @@ fn names_of_rotated_files_have_the_time() {
     let now = SystemTime::UNIX_EPOCH + Duration::from_micros(1_795_153_562_123_456);
     let full = names.unused(now, false);
     assert_eq!(full, Path::new("/var/log/etcd-2026-11-20T05-46-02.123.log"));
-    assert_eq!(names.moment("etcd-2026-11-20T05-46-02.123.log.gz"), Some("2026-11-20T05-46-02.123"));
+    assert_eq!(names.timestamp("etcd-2026-11-20T05-46-02.123.log.gz"), Some("2026-11-20T05-46-02.123"));
     // The name has the local time, which differs by a day at most.
-    let local = moment(now, true);
-    assert_eq!(names.moment(&format!("etcd-{local}.log")), Some(local.as_str()));
-    assert!(moment(now - DAY, false) < local && local < moment(now + DAY, false), "{local}");
+    let local = timestamp(now, true);
+    assert_eq!(names.timestamp(&format!("etcd-{local}.log")), Some(local.as_str()));
+    assert!(timestamp(now - DAY, false) < local && local < timestamp(now + DAY, false), "{local}");
 
     // Two in one millisecond do not overwrite each other, nor one that is compressed already.
     let directory = tempfile::tempdir().unwrap();
     let names = Names::of(&directory.path().join("a.log"));
     let name = |millis: &str| directory.path().join(format!("a-2026-11-20T05-46-02.{millis}.log"));
     fs::write(name("123"), "").unwrap();
-    fs::write(packed(&name("124")), "").unwrap();
+    fs::write(gzip_path(&name("124")), "").unwrap();
     assert_eq!(names.unused(now, false), name("125"));
 }
 
@@ -127,12 +127,12 @@ fn the_newest_files_are_kept_and_other_files_are_not_touched() {
     let directory = filled(5);
     let path = directory.path().join("a.log");
     // One of them is being compressed.
-    let newest = directory.path().join(format!("a-{}.log", moment(at(4), false)));
-    fs::copy(&newest, packed(&newest)).unwrap();
+    let newest = directory.path().join(format!("a-{}.log", timestamp(at(4), false)));
+    fs::copy(&newest, gzip_path(&newest)).unwrap();
     let before = listing(directory.path()).len();
-    tend(&path, &rules(1), at(1000));
+    clean_up(&path, &rules(1), at(1000));
     assert_eq!(listing(directory.path()).len(), before, "without limits all are kept");
-    tend(&path, &Rules { max_files: Some(2), ..rules(1) }, at(1000));
+    clean_up(&path, &Rules { max_files: Some(2), ..rules(1) }, at(1000));
     assert_eq!(left(directory.path()), ["04", "05", "05.gz"]);
     assert_eq!(listing(directory.path()).len(), before - 3);
 }
@@ -142,12 +142,12 @@ fn old_files_are_deleted() {
     let directory = filled(5);
     let path = directory.path().join("a.log");
     let rules = Rules { max_days: Some(2), ..rules(1) };
-    tend(&path, &rules, at(4));
+    clean_up(&path, &rules, at(4));
     assert_eq!(left(directory.path()), ["03", "04", "05"], "two days old is not too old");
-    tend(&path, &rules, at(4) + Duration::from_millis(1));
+    clean_up(&path, &rules, at(4) + Duration::from_millis(1));
     assert_eq!(left(directory.path()), ["04", "05"]);
     // An age beyond the beginning of time.
-    tend(&path, &Rules { max_days: Some(u64::MAX), ..rules }, at(4));
+    clean_up(&path, &Rules { max_days: Some(u64::MAX), ..rules }, at(4));
     assert_eq!(left(directory.path()), ["04", "05"]);
 }
 
@@ -155,12 +155,12 @@ fn old_files_are_deleted() {
 fn kept_files_are_compressed_and_an_incomplete_archive_is_replaced() {
     let directory = filled(3);
     let path = directory.path().join("a.log");
-    let newest = directory.path().join(format!("a-{}.log", moment(at(2), false)));
-    fs::write(packed(&newest), "half").unwrap();
-    tend(&path, &Rules { max_files: Some(2), compress: true, ..rules(1) }, at(1000));
+    let newest = directory.path().join(format!("a-{}.log", timestamp(at(2), false)));
+    fs::write(gzip_path(&newest), "half").unwrap();
+    clean_up(&path, &Rules { max_files: Some(2), compress: true, ..rules(1) }, at(1000));
     assert_eq!(left(directory.path()), ["02.gz", "03.gz"]);
     let mut text = String::new();
-    flate2::read::GzDecoder::new(File::open(packed(&newest)).unwrap()).read_to_string(&mut text).unwrap();
+    flate2::read::GzDecoder::new(File::open(gzip_path(&newest)).unwrap()).read_to_string(&mut text).unwrap();
     assert_eq!(text, "day 2\n");
     assert_eq!(fs::read(&path).unwrap(), b"", "the log itself is left alone");
 }

@@ -1,7 +1,6 @@
-//! Remembers what the process waits for, for `/readyz`, `cairn status` and `systemctl status` before it serves.
+//! Remembers what the process is waiting for before it serves. `/readyz`, `cairn status` and `systemctl status` report it.
 //!
-//! That is the last event whose message begins with `waiting`, with its field `reason` or `error`,
-//! whatever `--log-level` is. So a wait that is logged needs no other report.
+//! The reason is the last log event whose message begins with `waiting`, with the event's field `reason` or `error`. Events count regardless of `--log-level`. So code that logs a wait need not report it in any other way.
 
 use std::fmt::Debug;
 use std::sync::{Mutex, PoisonError};
@@ -26,7 +25,7 @@ pub(super) fn observe(event: &Event<'_>) {
     }
 }
 
-/// The text of an event that reports a wait. The message is the first field.
+/// Collects the text of an event, if the event reports a wait. This relies on `tracing` visiting the message before the other fields.
 struct Wait(Option<String>);
 
 impl Visit for Wait {

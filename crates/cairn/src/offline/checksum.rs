@@ -1,4 +1,4 @@
-//! Checks the SHA-256 of a snapshot file while another thread reads it.
+//! Verifies the SHA-256 at the end of a snapshot file on a separate thread, while the caller reads the same file.
 
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
@@ -13,7 +13,7 @@ use super::error::Error;
 /// The bytes of one read.
 const STEP: usize = 128 << 10;
 
-/// As [`check_during`], but also accepts a database without a checksum, which consists of whole pages.
+/// Runs `work` like [`check_during`], but also accepts a database without a checksum. Such a file is recognized by its length, which is a whole number of pages.
 pub(super) fn check_if_present<T>(
     path: &Path,
     mut file: &File,
@@ -26,7 +26,7 @@ pub(super) fn check_if_present<T>(
     }
 }
 
-/// Runs `work`, whose result counts only if the file is intact.
+/// Runs `work` while the checksum is verified. Returns its result only if the file is intact.
 pub(super) fn check_during<T>(
     path: &Path,
     mut file: &File,
@@ -46,7 +46,7 @@ pub(super) fn check_during<T>(
     })
 }
 
-/// The digest after `size` bytes, and that of these bytes. The position of the file belongs to the other thread.
+/// Returns the digest that is stored after the first `size` bytes, and the computed digest of those bytes. Only positioned reads are used, because the caller's thread uses the file's offset.
 fn digests(file: &File, size: u64) -> io::Result<[[u8; LENGTH]; 2]> {
     let (mut stored, mut found, mut buffer) = ([0; LENGTH], Digest::default(), vec![0; STEP]);
     file.read_exact_at(&mut stored, size)?;

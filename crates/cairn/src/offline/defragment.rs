@@ -1,4 +1,4 @@
-//! Defragments the store of a stopped member. A running member does it by itself.
+//! Defragments the store of a stopped member. A running member defragments its store automatically.
 
 use std::path::Path;
 
@@ -7,22 +7,21 @@ use backend::{Backend, Storage};
 use super::error::Error;
 use super::stopped;
 
-/// Rewrites the store at full speed, since nobody else uses it. Returns its size before and after, in bytes. `progress` receives
-/// how many bytes are done, of how many.
+/// Rewrites the store without a rate limit, since no client uses it. Returns its size before and after, in bytes. `progress` receives the bytes that are done, and the total.
 ///
 /// # Errors
-/// The directory has no member of Cairn, it is running or damaged, or the copy has no room. The store is unchanged.
+/// The directory has no member of Cairn, the member is running or damaged, or the disk has no room for the copy. The store is then unchanged.
 pub fn defragment(
     data_dir: &Path,
     compresses: bool,
     mut progress: impl FnMut(u64, u64),
 ) -> Result<(u64, u64), Error> {
-    let (path, _alone) = stopped::store(data_dir)?;
+    let (path, _lock) = stopped::store(data_dir)?;
     let options = backend::Options { compresses, ..backend::Options::sequential() };
     let backend = Backend::open(Storage::File(path), options).map_err(Error::Backend)?;
     let before = backend.file().disk_bytes();
     let done = |rows: u64, of: u64| (before as f64 * rows as f64 / of.max(1) as f64) as u64;
-    // No reserve: this is the remedy for a full disk, and root may use the blocks that are reserved for it.
+    // `None` keeps no disk space in reserve: defragmenting is the remedy for a full disk, and root may use the file system's reserved blocks.
     backend
         .file()
         .defragment_with_progress(None, |rows, of| progress(done(rows, of), before))

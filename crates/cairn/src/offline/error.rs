@@ -15,12 +15,12 @@ pub enum Error {
     Kind {
         /// The path.
         path: PathBuf,
-        /// The actual kind of file, with a verb.
+        /// What the file is, as the predicate of a sentence, such as "is a zip archive".
         what: &'static str,
-        /// How to get a backup.
+        /// How to get a snapshot file from it.
         hint: &'static str,
     },
-    /// The file is no bbolt database, or damaged.
+    /// The file is not a bbolt database, or is damaged.
     Database(bolt::Error),
     /// The file has no SHA-256 at its end.
     NoDigest,
@@ -32,19 +32,19 @@ pub enum Error {
     Row(String),
     /// The new data directory exists and is not empty.
     DataDir(PathBuf),
-    /// The directory for the new log is not empty.
+    /// The directory for the new WAL is not empty.
     WalDir(PathBuf),
     /// No temporary directory could be created.
     Temporary(io::Error),
     /// Another process uses the directory.
     InUse(PathBuf),
-    /// etcd's message for invalid members.
+    /// The member list is invalid. The text is etcd's message.
     Members(String),
     /// The store could not be written or read.
     Backend(backend::Error),
     /// The history could not be read.
     Read(mvcc::ReadError),
-    /// The state cannot be served.
+    /// The state machine cannot load the data.
     State(apply::Failure),
     /// The files of a member could not be read, checked or written.
     Refused(migrate::Error),
@@ -59,7 +59,7 @@ impl From<bolt::Error> for Error {
 }
 
 impl Error {
-    /// For `map_err`.
+    /// Returns a function for `map_err` that turns an I/O error of `call` on `path` into [`Error::Io`].
     pub(crate) fn io<'a>(call: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> Error + 'a {
         move |error| Error::Io(call, path.to_owned(), error)
     }

@@ -1,7 +1,6 @@
-//! `hashkv`: the hash of a history, as `HashKV` returns it.
+//! `cairn hashkv`: computes from a file the hash of the key history that the RPC `HashKV` returns.
 //!
-//! A bbolt database is hashed in place, by the rules of [`Store::hash_kv`]. That function needs a store with its index, so a test
-//! compares the two.
+//! A bbolt database is hashed in place, by the rules of [`Store::hash_kv`]. That function needs a store with its index, so the rules are implemented again here, and a test compares the two.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -73,8 +72,9 @@ fn compact_revision(reader: &mut Reader<impl Read + Seek>) -> Result<i64, Error>
     mvcc::compact_revision(|name| Ok(meta.get(name).cloned())).map_err(Error::Read)
 }
 
-/// [`HashKv::is_ambiguous`], and the revisions up to the compacted one that are hashed, ascending. These are the revisions of
-/// the keys that exist at `last`, or, if none does, of those that the compaction has kept.
+/// Selects which rows at or below `compact_revision` are hashed. Returns [`HashKv::is_ambiguous`], and the revisions of those rows in ascending order.
+///
+/// They are the current rows of the keys that exist at revision `last`. If no key exists then, they are the rows that the compaction has kept.
 fn kept(
     reader: &mut Reader<impl Read + Seek>,
     last: i64,

@@ -6,10 +6,10 @@ use server::{Compression, Config, EmptyMachine};
 
 use super::{Restore, RestoreScratch};
 
-/// Restores the newest state as a cluster of this one member. False if there are no backups.
+/// Restores the newest state as a cluster whose only member is this one. Returns false if there are no backups.
 ///
 /// # Errors
-/// Why nothing was restored.
+/// Nothing was restored, for the given reason. The caller retries.
 pub(crate) async fn restore(member: Config) -> Result<bool, String> {
     let restored = backup::on_thread(async move || Ok(attempt(&member).await)).await;
     restored.map_err(|error| error.to_string())?.map_err(|failure| failure.message.unwrap_or_default())
@@ -37,7 +37,7 @@ async fn attempt(member: &Config) -> Result<bool, Failure> {
     report(&format!("reading the backups of cluster {:x}", choice.archive.cluster));
     let found = options.rebuild(&choice.archive, choice.wanted, &scratch, &mut |_, _, _| {}).await?;
     store.confirm(&chosen, &machine).await?;
-    let found = choice.note(found);
+    let found = choice.report_caveats(found);
     report(&format!("writing {}", described(found.moment)));
     options.continue_from(&found, backup::default_bump(found.moment.revision, found.highest_revision));
     let restored = super::restore(&options, &mut |_, _, _| {})?;

@@ -1,13 +1,12 @@
 //! Creates a member from a backup.
 //!
 //! 1. Checks the arguments. Another thread checks the file's SHA-256 during the next two steps.
-//! 2. Writes the store beside the destination: see [`apply::restore`]. One that was rebuilt from scheduled backups is only moved.
-//! 3. Opens the store as a start would, so that nothing is restored that cannot be served. The index of a replay is reused.
-//! 4. Writes the identity and the log: see [`migrate::write_restored`].
-//! 5. Commits it: see [`datadir::Restoring`].
+//! 2. Writes the store beside the destination: see [`apply::restore`]. A store that was rebuilt from scheduled backups is only moved.
+//! 3. Opens the store as a start would, so that nothing is restored that cannot be served. If a replay of backups has built the key index, that index is reused.
+//! 4. Writes the member's identity and its WAL: see [`migrate::write_restored`].
+//! 5. Moves the member into place: see [`datadir::Restoring`].
 //!
-//! An error before the last step leaves nothing. A signal empties the working directories, and leaves them as a record, so that
-//! no new member starts at the destination.
+//! An error before the last step leaves nothing behind. A signal empties the working directories, but leaves them in place as evidence of the unfinished restore, so that no empty member starts at the destination.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -26,11 +25,11 @@ use super::{checksum, kind};
 /// What to restore. The names and URLs of the members are already checked.
 #[derive(Clone, Debug, Default)]
 pub struct Restore {
-    /// The backup.
+    /// The path of the file to restore.
     pub snapshot: PathBuf,
-    /// Set if that is a store which was rebuilt for this member.
+    /// Set if `snapshot` is a store that was rebuilt from scheduled backups for this member.
     pub rebuilt: Option<Rebuilt>,
-    /// The log of the member whose database is restored, if it is not beside that.
+    /// The WAL directory of the member whose database is restored, if it is not beside the database.
     pub etcd_wal_dir: Option<PathBuf>,
     /// The name of the new member.
     pub name: String,
@@ -40,19 +39,19 @@ pub struct Restore {
     pub token: String,
     /// The new data directory. It does not exist or is empty.
     pub data_dir: PathBuf,
-    /// Accept other files than `member` in it, as the start of a member does.
+    /// Accept a data directory that already has files other than `member`, as the start of a member does.
     pub allows_other_files: bool,
-    /// The directory for the log, if it is not in the data directory. It does not exist or is empty.
+    /// The directory for the new WAL, if it is not in the data directory. It must be absent or empty.
     pub wal_dir: Option<PathBuf>,
     /// Accept a file without a SHA-256, or with a wrong one.
     pub skip_hash_check: bool,
-    /// Give the database the second name `member/snap/db`, which scripts for etcd expect after a restore.
-    pub has_second_name: bool,
+    /// Give the database the hard link `member/snap/db`, which scripts for etcd expect after a restore.
+    pub has_db_hard_link: bool,
     /// Store long values as `--compression zstd` does.
     pub compresses: bool,
     /// Increase revisions by this number, and compact everything before.
     pub bump: Option<u64>,
-    /// The point in scheduled backups that the file is of.
+    /// The timeline and the state in the scheduled backups from which `snapshot` was rebuilt.
     pub parent: Option<Parent>,
     /// The highest Raft term that the former cluster is known to have had.
     pub after_term: Option<u64>,
@@ -61,7 +60,7 @@ pub struct Restore {
 }
 
 impl Restore {
-    /// Builds the member's store from scheduled backups, in `scratch`. [`Restore::continue_from`] and [`restore`] follow.
+    /// Builds the member's store from scheduled backups, in `scratch`. The caller then calls [`Restore::continue_from`] and [`restore`].
     pub(crate) async fn rebuild(
         &mut self,
         archive: &Archive,
@@ -85,7 +84,7 @@ impl Restore {
         backend::Options { compresses: self.compresses, ..backend::Options::sequential() }
     }
 
-    /// Records that the file has this state of scheduled backups, whose revisions and terms clients have seen.
+    /// Records which state of the scheduled backups is restored, so that the new member's revisions and terms exceed those that clients have seen.
     pub(crate) fn continue_from(&mut self, found: &RestorePoint, bump: u64) {
         let Moment { index, revision, .. } = found.moment;
         self.bump = Some(bump).filter(|bump| *bump > 0);
@@ -135,18 +134,18 @@ pub struct Restored {
 /// Creates the member.
 ///
 /// # Errors
-/// Nothing has changed.
+/// The source or the destination is unusable. No member was created.
 pub fn restore(options: &Restore, progress: Progress<'_>) -> Result<Restored, Error> {
-    let founders = server::founders(&options.members, &options.token).map_err(Error::Members)?;
-    let own = founders.values().find(|member| member.name == options.name).ok_or_else(|| {
+    let initial_members = server::initial_members(&options.members, &options.token).map_err(Error::Members)?;
+    let own = initial_members.values().find(|member| member.name == options.name).ok_or_else(|| {
         Error::Members(format!(
             "couldn't find local name {:?} in the initial cluster configuration",
             options.name
         ))
     })?;
-    let ids: Vec<u64> = founders.keys().copied().collect();
+    let ids: Vec<u64> = initial_members.keys().copied().collect();
     let (member_id, cluster_id) = (own.id, server::cluster_id(&ids));
-    let founders: Vec<apply::Member> = founders.into_values().collect();
+    let initial_members: Vec<apply::Member> = initial_members.into_values().collect();
     make_room(options)?;
     let file = File::open(&options.snapshot).map_err(Error::io("open", &options.snapshot))?;
     if options.rebuilt.is_none() {
@@ -166,15 +165,15 @@ pub fn restore(options: &Restore, progress: Progress<'_>) -> Result<Restored, Er
     let term = options.after_term.map(|highest| Term(highest.saturating_add(TERM_GAP)));
     let member = RestoredMember { id: member_id, cluster_id, parent: options.parent, term };
     let mut write = || {
-        let load = |backend| load(options, &file, backend, &founders, progress);
+        let load = |backend| load(options, &file, backend, &initial_members, progress);
         Ok(migrate::write_restored(new, member, options.store(), load)?.store.current_revision())
     };
     let revision = match options.skip_hash_check || options.rebuilt.is_some() {
         true => write()?,
         false => checksum::check_during(&options.snapshot, &file, write)?,
     };
-    if options.has_second_name
-        && let Err(error) = new.link_second_name()
+    if options.has_db_hard_link
+        && let Err(error) = new.create_db_hard_link()
     {
         tracing::warn!(%error, "the restored member has no file member/snap/db");
     }
@@ -187,22 +186,22 @@ fn load(
     options: &Restore,
     file: &File,
     backend: Backend,
-    founders: &[apply::Member],
+    initial_members: &[apply::Member],
     mut progress: Progress<'_>,
 ) -> Result<(SnapshotMeta, apply::Shared), Error> {
-    let founded = if let Some(Rebuilt { index, .. }) = options.rebuilt {
+    let restored = if let Some(Rebuilt { index, .. }) = options.rebuilt {
         let state = backend.adopt(&options.snapshot, index).map_err(Error::Backend)?;
-        apply::restore_received(&backend, state, founders, options.bump, &options.protection.into())
+        apply::restore_received(&backend, state, initial_members, options.bump, &options.protection.into())
     } else {
         let file = ProgressReader::new(file, Phase::Reading, &mut progress);
-        apply::restore(&backend, file.map_err(Error::io("read", &options.snapshot))?, founders, options.bump)
+        apply::restore(&backend, file.map_err(Error::io("read", &options.snapshot))?, initial_members, options.bump)
     };
-    let (founded, total) = (founded.map_err(Error::State)?, backend.size());
+    let (restored, total) = (restored.map_err(Error::State)?, backend.size());
     progress(Phase::Opening, 0, total);
     let rows = options.rebuilt.clone().and_then(|rebuilt| rebuilt.rows);
-    let shared = founded.open(backend, rows).map_err(Error::State)?;
+    let shared = restored.open(backend, rows).map_err(Error::State)?;
     progress(Phase::Opening, total, total);
-    Ok((founded.meta, shared))
+    Ok((restored.meta, shared))
 }
 
 /// Restores a `cairn.redb`. It needs no SHA-256, since its pages have checksums.
@@ -214,7 +213,7 @@ fn restore_database(options: &Restore, progress: Progress<'_>) -> Result<Restore
     Ok(Restored { rescued_revision: Some(rescued.revision), ..restore(&options, progress)? })
 }
 
-/// Moves away what a failed first start has left. It is kept, since a database that cannot be opened looks the same.
+/// Moves aside the files that a failed first start has left. They are not deleted, since a valuable database that cannot be opened looks the same.
 pub(super) fn set_aside_unused(dir: &DataDir) -> Result<(), Error> {
     if !dir.member().exists() {
         return Ok(());
@@ -253,8 +252,7 @@ pub(crate) fn make_room(options: &Restore) -> Result<(), Error> {
     Ok(())
 }
 
-/// True if `dir` does not exist, or has only what Cairn leaves beside `member`, and the way to a separate `wal`, which is a
-/// resolved path.
+/// Whether a member can be restored into `dir`: it does not exist, or it contains only Cairn's leftover working files and a directory that leads to `wal`. `wal` is the resolved path of a separate WAL directory.
 fn is_free(dir: &Path, wal: Option<&Path>) -> bool {
     match dir.read_dir() {
         Ok(mut entries) => entries.all(|entry| {
@@ -262,7 +260,7 @@ fn is_free(dir: &Path, wal: Option<&Path>) -> bool {
                 let name = entry.file_name();
                 let name = name.to_string_lossy();
                 let leads_to = |wal: &Path| resolve(&entry.path()).is_ok_and(|path| wal.starts_with(path));
-                // A new ext4 volume is not empty.
+                // A new ext4 volume has the directory `lost+found`.
                 name == "lost+found"
                     || name.starts_with(ctl::scratch::PREFIX)
                     || DataDir::is_leftover(&name)

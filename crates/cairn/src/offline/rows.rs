@@ -7,7 +7,7 @@ use prost::Message;
 
 use super::error::Error;
 
-/// The name of their bucket.
+/// The name of the bucket with the rows.
 pub(super) const BUCKET: &[u8] = b"key";
 
 /// The revision in the name of a row, and whether the row is a tombstone.
@@ -29,12 +29,12 @@ struct Key {
     key: Vec<u8>,
 }
 
-/// The key in a row. That of a restore which has raised the revision is empty.
+/// The key in a row. The key is empty in the row that a restore adds to raise the revision.
 pub(super) fn key(name: &[u8], record: &[u8]) -> Result<Vec<u8>, Error> {
     Ok(Key::decode(record).map_err(|_| invalid(name, "unmarshal value"))?.key)
 }
 
-/// The keys that exist after some rows, each with the revision of its last row.
+/// The keys that exist after the rows that were added so far, each with the revision of its last row.
 #[derive(Default)]
 pub(super) struct LiveKeys(pub(super) HashMap<Vec<u8>, Revision>);
 

@@ -25,10 +25,10 @@ pub struct Status {
     pub version: String,
 }
 
-/// Reads the whole file. Unlike etcdutl, it checks a SHA-256 at its end. Uses memory for all keys.
+/// Reads the whole file, and holds all keys in memory. Unlike etcdutl, this verifies the SHA-256 at the end of the file, if there is one.
 ///
 /// # Errors
-/// The file is no database, is damaged, or has invalid rows.
+/// The file is not a database, is damaged, or has invalid rows.
 pub fn status(path: &Path, progress: Progress<'_>) -> Result<Status, Error> {
     path.metadata().map_err(Error::io("stat", path))?;
     let file = File::open(path).map_err(Error::io("open", path))?;

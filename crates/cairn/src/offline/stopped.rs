@@ -10,7 +10,7 @@ use super::error::Error;
 /// starting.
 ///
 /// # Errors
-/// The directory has no member of Cairn, or it is running.
+/// The directory has no member of Cairn, or the member is running.
 pub(crate) fn store(data_dir: &Path) -> Result<(PathBuf, impl Sized), Error> {
     let dir = DataDir::new(data_dir, None);
     if let Err(error) = dir.database().metadata() {
@@ -25,7 +25,7 @@ pub(crate) fn store(data_dir: &Path) -> Result<(PathBuf, impl Sized), Error> {
 /// Checks that a data directory has a stopped member of Cairn.
 ///
 /// # Errors
-/// It has none, or it is running.
+/// The directory has no member of Cairn, or the member is running.
 pub fn check_stopped(data_dir: &Path) -> Result<(), Error> {
     store(data_dir).map(drop)
 }

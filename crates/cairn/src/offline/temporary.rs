@@ -7,8 +7,7 @@ use rustix::fs::{Access, access};
 
 use super::error::Error;
 
-/// Chooses the place for all users of `tempfile`, unless `TMPDIR` does. In a read-only container, the working directory is the
-/// image's volume, and /dev/shm is small but always there.
+/// Chooses the directory for all temporary files, unless `TMPDIR` is set. It is the first writable one of `/tmp`, the working directory and `/dev/shm`. In a read-only container, the working directory is the image's volume, and `/dev/shm` is small but always exists.
 pub(crate) fn choose() {
     let is_writable = |dir: &&str| access(*dir, Access::WRITE_OK | Access::EXEC_OK).is_ok();
     if std::env::var_os("TMPDIR").is_none()
@@ -18,7 +17,7 @@ pub(crate) fn choose() {
     }
 }
 
-/// Creates a directory there.
+/// Creates a scratch directory in the directory that [`choose`] has selected.
 pub(crate) fn directory() -> Result<Scratch, Error> {
     Scratch::within(&tempfile::env::temp_dir()).map_err(Error::Temporary)
 }

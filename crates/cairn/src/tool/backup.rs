@@ -27,7 +27,7 @@ use super::progress::Line;
 use super::restore;
 use crate::offline::{self, RestoreScratch, temporary};
 
-/// Where the backups are.
+/// The flags that locate and decrypt the backups. All subcommands of `backup` have them.
 pub(super) static STORE: [Flag; 4] = [URL, KEY_FILE, CLUSTER, TIMELINE];
 
 const URL: Flag =
@@ -143,7 +143,7 @@ pub(super) static RESTORE: [Flag; 15] = [
     switch("dry-run", "only print what would be restored"),
 ];
 
-/// `restore`.
+/// `cairn restore`: creates a data directory from the backups.
 pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     let is_file =
         |word: &&String| !word.contains("://") && (word.ends_with(".db") || Path::new(word).is_file());
@@ -162,7 +162,7 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     if is_dry_run {
         return block_on(async || {
             let choice = store.choose(wanted).await?;
-            let found = choice.note(backup::preview(&choice.archive, wanted).await?);
+            let found = choice.report_caveats(backup::preview(&choice.archive, wanted).await?);
             let (state, cluster, from) =
                 (described(found.moment), choice.archive.cluster, objects(&found.route));
             Ok(format!("would restore {state}, of cluster {cluster:x} from {from}\n"))
@@ -173,7 +173,7 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     let (source, found) = block_on(async || {
         let choice = store.choose(wanted).await?;
         let found = options.rebuild(&choice.archive, wanted, &scratch, &mut progress()).await?;
-        let found = choice.note(found);
+        let found = choice.report_caveats(found);
         eprintln!("restoring cluster {:x} from {}", choice.archive.cluster, objects(&found.route));
         Ok((choice.archive.cluster, found))
     })?;
@@ -235,10 +235,10 @@ fn save(call: &Call) -> Result<String, Failure> {
 
 async fn save_to(choice: &Choice, scratch: &Path, file: &Path) -> Result<RestorePoint, Failure> {
     let found = backup::save(&choice.archive, choice.wanted, scratch, file, &mut progress()).await?;
-    Ok(choice.note(found))
+    Ok(choice.report_caveats(found))
 }
 
-/// Shows the progress of a replay until the result is dropped.
+/// Returns a callback that shows the progress of a replay. The progress line is erased when the callback is dropped.
 fn progress() -> impl FnMut(&str, u64, u64) {
     let mut line = Line::new();
     move |what, done, total| {
@@ -268,7 +268,7 @@ fn verify(call: &Call) -> Result<String, Failure> {
 }
 
 fn prune(call: &Call) -> Result<String, Failure> {
-    // The members' default is no substitute: they may be configured to keep more.
+    // There is no default retention here, since the members may be configured to keep more than the default.
     let keep = or_variable(call.flags.text("keep"), "ETCD_BACKUP_RETENTION");
     if keep.is_empty() {
         let why = "nothing was deleted: pass --keep, or set ETCD_BACKUP_RETENTION to the members' --backup-retention";
@@ -303,7 +303,7 @@ fn delete(call: &Call) -> Result<String, Failure> {
     })
 }
 
-/// Shows which backups and moments go, and then deletes them.
+/// Shows which backups and points in time will be lost, and then deletes the backups.
 async fn remove(call: &Call, archive: &Archive, surplus: Surplus) -> Result<String, Failure> {
     let lost = lost(&surplus);
     if !lost.is_empty() {
@@ -321,7 +321,7 @@ async fn remove(call: &Call, archive: &Archive, surplus: Surplus) -> Result<Stri
     Err(Failure::from(format!("the bucket refused to delete objects that are no longer needed: {error}")))
 }
 
-/// The moments that a deletion takes away; empty if there are none.
+/// Describes the ranges that can no longer be restored after a deletion; empty if there are none.
 fn lost(surplus: &Surplus) -> String {
     surplus.lost.iter().map(|gap| between(*gap)).collect::<Vec<_>>().join(", and ")
 }
@@ -336,6 +336,7 @@ fn retire(call: &Call) -> Result<String, Failure> {
     Ok(format!("retired timeline {timeline}; its backups can still be restored with --timeline {timeline}\n"))
 }
 
+/// Describes the backup files of a route.
 fn objects(route: &Route) -> String {
     let (name, bytes) = (&route.full.name, human_size(route.log.iter().map(|part| part.size).sum()));
     match route.log.len() {
@@ -382,12 +383,12 @@ fn store(call: &Call) -> Result<Store, Failure> {
     Ok(Store { root, keys, cluster, report: |text| eprintln!("{text}") })
 }
 
-/// The one cluster that the command is about.
+/// The backups of the one cluster that the flags select.
 async fn archive(store: &Store, call: &Call) -> Result<Archive, Failure> {
     Ok(store.archive(Wanted { timeline: timeline(call)?, until: Until::Newest }).await?)
 }
 
-/// A command's own argument, if its usage has one, and the URL, which may stand before or after it.
+/// Returns the command's own argument, if its usage has one, and the URL, which may come before or after it.
 fn arguments(call: &Call) -> Result<(&str, Option<&str>), Failure> {
     let is_url = |word: &str| word.contains("://");
     match (call.command().usage.contains(" <"), &call.args[..]) {
@@ -404,6 +405,7 @@ fn argument(call: &Call) -> Result<&str, Failure> {
     Ok(arguments(call)?.0)
 }
 
+/// Returns `value`, or the environment variable `variable` if `value` is empty.
 pub(super) fn or_variable(value: &str, variable: &str) -> String {
     match value {
         "" => std::env::var(variable).unwrap_or_default(),
@@ -416,7 +418,7 @@ fn timeline(call: &Call) -> Result<Option<Id>, Failure> {
     timeline.map(str::parse).transpose().map_err(Failure::args)
 }
 
-/// The state that the flags name.
+/// The state that `--at` and `--timeline` select.
 fn wanted(call: &Call) -> Result<Wanted, Failure> {
     let at = call.flags.text("at");
     let until = match at.parse() {
@@ -429,7 +431,7 @@ fn wanted(call: &Call) -> Result<Wanted, Failure> {
     Ok(Wanted { timeline: timeline(call)?, until })
 }
 
-/// The same for a command that has `--index`.
+/// The state that `--at`, `--timeline` and `--index` select, for a command that has `--index`.
 fn wanted_exactly(call: &Call) -> Result<Wanted, Failure> {
     let wanted = wanted(call)?;
     match (call.flags.uint("index"), wanted.until) {
@@ -454,7 +456,7 @@ fn block_on<T: Send>(work: impl AsyncFnOnce() -> Result<T, Failure> + Send) -> R
 
 type Task<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
 
-/// The part of [`block_on`] that is compiled only once.
+/// The non-generic part of [`block_on`], which is separate so that it is compiled only once.
 fn run_on_thread<'a>(task: Box<dyn FnOnce() -> Task<'a> + Send + 'a>) -> io::Result<()> {
     let run = || {
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(task());

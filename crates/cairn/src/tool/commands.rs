@@ -1,4 +1,4 @@
-//! The trees of `cairn` and `etcdutl`, and the table of the commands that both have.
+//! The command trees of `cairn` and `etcdutl`, and the table of the commands that both have.
 
 use std::sync::LazyLock;
 
@@ -13,7 +13,7 @@ use crate::proxies;
 /// All commands of `cairn`.
 pub(super) static CAIRN: LazyLock<Command> = LazyLock::new(|| ctl::with_etcdctl(&OWN));
 
-/// Those that it also has under the name `etcd`. The shared flags are those of the commands for files; see [`ctl::inherited`].
+/// Cairn's own commands, without etcdctl's. The binary has these under the name `etcd` too. The shared flags apply only to the commands that work on files; see [`ctl::inherited`].
 pub(super) static OWN: LazyLock<Command> = LazyLock::new(|| {
     static SHARED: [Flag; 2] = [WRITE_OUT, flag("timeout", Kind::Duration, "0s", TIMEOUT)];
     let tables = ctl::CLIENTS
@@ -44,7 +44,7 @@ pub(super) static ETCDUTL: LazyLock<Command> = LazyLock::new(|| {
     }
 });
 
-/// `snapshot status` and `snapshot restore` under the name `etcdctl`, where runbooks pass the flags of a connection too.
+/// `snapshot status` and `snapshot restore` under the name `etcdctl`, as in etcd 3.5. They accept and ignore the connection flags, which runbooks often pass.
 pub(super) static ETCDCTL_FILES: LazyLock<Command> = LazyLock::new(|| {
     let shared = ETCDUTL
         .shared
@@ -59,7 +59,7 @@ pub(super) fn connection_flags() -> impl Iterator<Item = &'static Flag> {
     ctl::ETCDCTL.shared.iter().filter(|flag| flag.name != WRITE_OUT.name)
 }
 
-/// The path from `cairn` to each command that can run under a program's name. The commands of `ctl` are left to its own help.
+/// The path from the root to each command that `program` can run. The subcommands of `ctl` are omitted, since `ctl` has its own help.
 pub(crate) fn paths(program: Program) -> Vec<Vec<&'static Command>> {
     paths_from(if program == Program::Etcd { &OWN } else { &CAIRN })
 }
@@ -82,6 +82,7 @@ pub(super) fn paths_from(root: &'static Command) -> Vec<Vec<&'static Command>> {
     all
 }
 
+/// The commands that pass the rest of the command line to etcdctl's or etcdutl's tree.
 static PROGRAMS: [Command; 2] = [
     Command {
         usage: "ctl",
@@ -204,7 +205,7 @@ static COMMANDS: [Command; 11] = [
     },
 ];
 
-/// What etcdutl does not have.
+/// The subcommands of `migrate`, which etcd's etcdutl does not have.
 static MIGRATE: [Command; 4] = [
     ctl::MIGRATE_CLUSTER,
     Command {
@@ -237,7 +238,7 @@ static MIGRATE: [Command; 4] = [
 pub(super) const COMPRESSION: Flag =
     text("compression", "compression of the database: none or zstd (default: $ETCD_COMPRESSION)");
 
-/// Where a member that is made from a backup is to be, and which members its cluster has.
+/// The flags that both restore commands share: the directories of the new member, and the members of its cluster.
 pub(super) const NEW_MEMBER: [Flag; 6] = [
     text("data-dir", "data directory to create (default: <name>.etcd)"),
     text("wal-dir", "WAL directory, absent or empty (default: in the data directory)"),

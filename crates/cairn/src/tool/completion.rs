@@ -35,7 +35,7 @@ fn script(shell: &str, program: &str, mut command: Command) -> Option<String> {
     String::from_utf8(script).ok()
 }
 
-/// The whole command line of `cairn`, for completion alone: `flags` parses it with Go's rules.
+/// Describes the whole command line of `cairn` for the library clap. Only completion uses the description, since the real parser follows Go's rules.
 fn command() -> Command {
     let flags = FLAGS.iter().filter(|flag| flag.name != "help" && !flag.is_gone()).map(arg);
     let shell = Arg::new("shell").value_parser(SHELLS);
@@ -66,7 +66,7 @@ fn subcommand(above: &[&'static ctl::Command], command: &'static ctl::Command) -
 fn arg(flag: &'static Flag) -> Arg {
     let arg = Arg::new(flag.name).long(flag.name).help(flag.help).action(ArgAction::Set);
     match flag.kind {
-        // `--flag` or `--flag=false`, without an argument of its own.
+        // A boolean flag is written `--flag` or `--flag=false`, and never consumes the next word.
         Kind::Bool => arg.action(ArgAction::SetTrue),
         Kind::Choice(words) => arg.value_parser(words.to_vec()),
         _ if flag.name.ends_with("-dir") => arg.value_hint(ValueHint::DirPath),

@@ -1,4 +1,4 @@
-//! What every command does before it deletes: it shows what goes, and asks if an operator can answer.
+//! The confirmation before a command deletes anything: it lists what will be deleted, and prompts if it runs on a terminal.
 
 use std::io::{self, IsTerminal as _};
 
@@ -8,7 +8,7 @@ use go_compat::flags::{Flag, switch};
 pub(super) const DRY_RUN: Flag = switch("dry-run", "only print what would be deleted");
 pub(super) const YES: Flag = switch("yes", "do not ask for confirmation");
 
-/// Prints the names to standard error. A script is not asked, since its arguments have named what it deletes.
+/// Prints the names to standard error, and prompts for confirmation. There is no prompt with `--yes` or without a terminal, since a script's arguments already name what it deletes.
 ///
 /// # Errors
 /// The operator has not agreed.

@@ -1,4 +1,4 @@
-//! `cairn dev`: runs a throwaway cluster for as long as its parent needs it, and sends controls to one.
+//! `cairn dev`: runs a throwaway cluster for tests, until the parent process exits. Its subcommands send *controls* to such a cluster, which inject faults or advance its clock.
 
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::time::Duration;
@@ -12,10 +12,10 @@ use tokio::sync::oneshot;
 
 use crate::{logging, open_files};
 
-/// The variable that replaces `--control`.
+/// The environment variable that is used if `--control` is not given.
 const CONTROL_VARIABLE: &str = "CAIRN_DEV_CONTROL";
 
-/// The interval at which the parent process, and the foreground of a terminal, are checked.
+/// How often this process checks whether its parent has exited, and whether it is in the terminal's foreground.
 const POLL: Duration = Duration::from_millis(50);
 
 const CONTROL: Flag =
@@ -120,7 +120,7 @@ fn run(call: &Call) -> Result<String, Failure> {
                 tokio::time::sleep(POLL).await;
             }
         };
-        // Standard input is read only from then on, so the line is printed even if it is closed already.
+        // Standard input is read only after the ready line is printed, so that line appears even if the input is already closed.
         let (close, closed) = oneshot::channel();
         let ready = |line: &str| {
             writeln!(tty::stdout(), "{line}")?;
@@ -152,7 +152,7 @@ fn is_adoptive(parent: Pid) -> bool {
     is_ours && session(own).zip(session(parent)).is_some_and(|(ours, theirs)| ours != theirs && ours != id)
 }
 
-/// The session of a process, where there is a `/proc`. It is 0 for many init processes, which `getsid` cannot return.
+/// The session ID of a process, from `/proc`. `getsid` is not used, because its wrapper cannot return the ID 0, which many init processes have.
 fn session(process: Pid) -> Option<i32> {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero())).ok()?;
     // The name is followed by the state, the parent, the process group and the session.
@@ -169,7 +169,7 @@ fn wait_for_end_of_input() -> bool {
         return false;
     }
     loop {
-        // A background job that reads from its terminal is stopped.
+        // Wait while this process is in the background, since reading from the terminal would stop it (SIGTTIN).
         while rustix::termios::tcgetpgrp(&stdin).is_ok_and(|foreground| foreground != getpgrp()) {
             std::thread::sleep(POLL);
         }

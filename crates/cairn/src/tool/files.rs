@@ -1,4 +1,4 @@
-//! `snapshot status`, `hashkv` and `defrag`.
+//! The commands `snapshot status`, `hashkv` and `defrag`, which work on a snapshot file or a stopped member.
 
 use std::path::Path;
 use std::time::Instant;
@@ -38,7 +38,7 @@ pub(super) fn defragment(call: &Call) -> Result<String, Failure> {
     };
     let (before, after) = retry_while_in_use(call, defragment)
         .map_err(|error| Failure::from(format!("Failed to defragment etcd data[{dir}] ({error})")))?;
-    // Like etcdutl's own words, this is no output for programs.
+    // The summary goes to standard error, like etcdutl's messages, since it is not meant for programs.
     let (before, after) = (human_size(before), human_size(after));
     eprintln!("defragmented {dir} from {before} to {after} in {:.1} s", began.elapsed().as_secs_f64());
     Ok(String::new())
@@ -52,7 +52,7 @@ pub(super) fn warn_of_decompression(file: &Path, compresses: bool) {
     }
 }
 
-/// Reads `--compression`.
+/// Whether `--compression`, or else `ETCD_COMPRESSION`, selects zstd.
 pub(super) fn compresses(call: &Call) -> Result<bool, Failure> {
     match super::backup::or_variable(call.flags.text("compression"), "ETCD_COMPRESSION").as_str() {
         "" | "none" => Ok(false),

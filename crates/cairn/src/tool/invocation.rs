@@ -1,4 +1,4 @@
-//! Turns the arguments of the process into what it is to do. It reads no file or variable, and prints nothing.
+//! Decides from the process's arguments whether it runs the server, a proxy or a command. This module reads no file or variable, and prints nothing.
 
 #[cfg(test)]
 mod tests;
@@ -10,27 +10,27 @@ use go_compat::command::find;
 use settings::line::{Line, Program};
 
 use super::commands::{CAIRN, ETCDCTL_FILES, ETCDUTL, OWN};
-use super::line::{arranged, with_help_flag};
+use super::line::{names_first, with_help_flag};
 
-/// What a process is called for.
+/// The command line of the process, and the action that it selects.
 pub(crate) struct Invocation {
     /// The program and all of its arguments.
     pub line: Line,
     pub action: Action,
 }
 
-/// What the arguments select. The words are the names of the command, and its flags and arguments.
+/// What the arguments select. Each list of words has the command's names first, and then its flags and arguments.
 pub(crate) enum Action {
     /// The server, which gets all arguments.
     Serve,
     /// `gateway` or `grpc-proxy`.
     Proxy(Vec<String>),
-    /// A command of this tree.
+    /// A command in the tree with this root.
     Command(&'static Command, Vec<String>),
 }
 
 impl Invocation {
-    /// `words` begin with the program's name.
+    /// Parses `words`, the first of which is the program's name.
     pub(crate) fn read(words: &[String], is_dir: impl Fn(&Path) -> bool) -> Invocation {
         let line = Line::read(words, is_dir);
         Invocation { action: action(line.program, line.arguments()), line }
@@ -41,10 +41,10 @@ fn action(program: Program, line: &[String]) -> Action {
     let (root, words): (&Command, _) = match program {
         Program::Etcdctl => return etcdctl(line),
         Program::Etcdutl => {
-            return Action::Command(&ETCDUTL, arranged(&ETCDUTL, line).unwrap_or_else(|| line.to_vec()));
+            return Action::Command(&ETCDUTL, names_first(&ETCDUTL, line).unwrap_or_else(|| line.to_vec()));
         }
-        Program::Etcd => (&OWN, arranged(&OWN, line)),
-        Program::Cairn => (&CAIRN, arranged(&CAIRN, &with_help_flag(line))),
+        Program::Etcd => (&OWN, names_first(&OWN, line)),
+        Program::Cairn => (&CAIRN, names_first(&CAIRN, &with_help_flag(line))),
     };
     let Some(words) = words else { return Action::Serve };
     match words[0].as_str() {
@@ -55,10 +55,10 @@ fn action(program: Program, line: &[String]) -> Action {
     }
 }
 
-/// etcdctl 3.5 has two more commands. They appear in no help, and make no abbreviation ambiguous.
+/// Selects the tree for an etcdctl command line. etcdctl 3.5 also had `snapshot status` and `snapshot restore`. They are in a separate tree, so that they appear in no help and make no abbreviation ambiguous.
 fn etcdctl(line: &[String]) -> Action {
     let runs = |root, line: &[String]| find(root, line).0.last().is_some_and(|last| last.run.is_some());
-    match arranged(&ETCDCTL_FILES, line) {
+    match names_first(&ETCDCTL_FILES, line) {
         Some(words) if runs(&*ETCDCTL_FILES, &words) && !runs(&ETCDCTL, line) => {
             Action::Command(&ETCDCTL_FILES, words)
         }

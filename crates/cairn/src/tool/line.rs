@@ -1,4 +1,4 @@
-//! Tells the line of a command from that of the server, and suggests a command for a line that is neither.
+//! Distinguishes the command line of a command from that of the server, and suggests a command for a line that is neither.
 
 use ctl::{Command, Run};
 use go_compat::command::find;
@@ -7,11 +7,11 @@ use settings::flags::nearest::nearest;
 
 use super::commands::{CAIRN, paths_from};
 
-/// Moves the names of a command in front of the flags. None unless the first word that is no flag names a command.
-pub(super) fn arranged(root: &'static Command, line: &[String]) -> Option<Vec<String>> {
+/// Moves the names of a command in front of the flags. Returns `None` unless the first word that is not a flag names a command.
+pub(super) fn names_first(root: &'static Command, line: &[String]) -> Option<Vec<String>> {
     let mut rest = line.to_vec();
     let mut at = next_word(root, &rest, 0)?;
-    // Only whole names: `cairn st` may become another command one day. etcd's manual abbreviates this one.
+    // A top-level command cannot be abbreviated, since `cairn st` may become another command one day. The exception is `compact` for `compaction`, which etcd's manual uses.
     if rest[at] == "compact" {
         rest[at] += "ion";
     }
@@ -29,10 +29,10 @@ pub(super) fn arranged(root: &'static Command, line: &[String]) -> Option<Vec<St
     Some([names, rest].concat())
 }
 
-/// The command with this name or abbreviation. etcdctl's commands make no abbreviation of Cairn's own ambiguous.
+/// The subcommand of `family` with this name or abbreviation. If an abbreviation matches one of Cairn's own commands and also one from etcdctl, it selects Cairn's.
 fn subcommand(family: &'static Command, word: &str) -> Option<&'static Command> {
     let mut own =
-        family.below.iter().filter(|below| below.name().starts_with(word) && !ctl::is_borrowed(below));
+        family.below.iter().filter(|below| below.name().starts_with(word) && !ctl::is_etcdctl_alias(below));
     let own = own.next().filter(|_| own.next().is_none() && !word.is_empty());
     find(family, &[word.to_owned()]).0.get(1).copied().or(own)
 }
@@ -72,18 +72,18 @@ fn needs_value(family: &'static Command, word: &str) -> bool {
     let mut known = Vec::from_iter(&ctl::CONNECTION);
     while let Some(command) = commands.pop() {
         known.extend(command.flags.iter().chain(command.shared));
-        // As in etcdctl, the switches of its commands follow their names. Its `--cluster` is one.
-        commands.extend(command.below.iter().filter(|below| !is_program(below) && !ctl::is_borrowed(below)));
+        // etcdctl's commands are skipped. As in etcdctl, their boolean flags, such as `--cluster`, can only follow the command's names.
+        commands.extend(command.below.iter().filter(|below| !is_program(below) && !ctl::is_etcdctl_alias(below)));
     }
     known.retain(|flag| flag.name == name || flag.short.is_some_and(|letter| name.chars().eq([letter])));
     match known.is_empty() {
-        // `-wjson`, or a typo that the command will report.
+        // An unknown short flag has its value attached, as in `-wjson`. An unknown long flag is a typo, which the command will report.
         true => word.starts_with("--"),
         false => !known.iter().any(|flag| flag.is_switch()),
     }
 }
 
-/// What other programs call a command.
+/// The names that other programs use for a command, each with Cairn's equivalent.
 const SYNONYMS: [(&[&str], &str); 6] = [
     (&["serve", "server", "start", "run"], "cairn without a command, which starts the server"),
     (&["set"], "cairn put"),
@@ -96,7 +96,7 @@ const SYNONYMS: [(&[&str], &str); 6] = [
 /// The word in the place of a command, in a line that the server has refused.
 pub(super) fn unknown_word(line: &[String]) -> Option<&str> {
     let at = next_word(&CAIRN, line, 0)?;
-    // After a flag of the server, the word is rather a stray value.
+    // After a flag of the server, the word is more likely a stray value than a command.
     let name = |word: &String| word.trim_start_matches('-').split('=').next().and_then(flags::find);
     if line[..at].iter().any(|word| word.starts_with('-') && name(word).is_some()) {
         return None;
@@ -104,7 +104,7 @@ pub(super) fn unknown_word(line: &[String]) -> Option<&str> {
     Some(&line[at])
 }
 
-/// What an unknown command probably meant: a synonym, a command of a family, or one with a similar name.
+/// Suggests a command for an unknown word: by a synonym, an etcdctl command or a subcommand with that name, or a command with a similar name.
 pub(super) fn meant(root: &'static Command, word: &str) -> Option<String> {
     if let Some((_, meant)) = SYNONYMS.iter().find(|(words, _)| words.contains(&word)) {
         return Some((*meant).to_owned());
@@ -113,7 +113,7 @@ pub(super) fn meant(root: &'static Command, word: &str) -> Option<String> {
         return Some(format!("cairn ctl {word}"));
     }
     let mut all = paths_from(root);
-    // The controls of `dev` are of no use for a real cluster.
+    // The subcommands of `dev` are not suggested, since they do not work on a real cluster.
     all.retain(|path| path[1].name() != "dev" && path[path.len() - 1].name() == word);
     if let Some(path) = all.first() {
         return Some(ctl::names(path));
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_may_stand_before_and_between_the_names() {
+    fn flags_may_come_before_and_between_command_names() {
         for (line, expected) in [
             ("--data-dir x snapshot restore f", "snapshot restore --data-dir x f"),
             ("--skip-hash-check snapshot rest f --name a", "snapshot restore --skip-hash-check f --name a"),
@@ -153,20 +153,20 @@ mod tests {
             ("compact 5", "compaction 5"),
             ("backup get now", "backup get now"),
         ] {
-            assert_eq!(arranged(&CAIRN, &with_help_flag(&words(line))), Some(words(expected)));
+            assert_eq!(names_first(&CAIRN, &with_help_flag(&words(line))), Some(words(expected)));
         }
     }
 
     #[test]
-    fn the_value_of_a_servers_flag_is_no_command() {
+    fn a_server_flags_value_is_not_read_as_a_command() {
         for flag in flags::FLAGS.iter().filter(|flag| !matches!(flag.kind, flags::Kind::Bool)) {
             for dashes in ["-", "--"] {
                 let line = format!("{dashes}{} export", flag.name);
-                assert_eq!(arranged(&CAIRN, &words(&line)), None, "{line}");
+                assert_eq!(names_first(&CAIRN, &words(&line)), None, "{line}");
             }
         }
         for line in ["x snapshot", "stat", "-- status"] {
-            assert_eq!(arranged(&CAIRN, &words(line)), None, "{line}");
+            assert_eq!(names_first(&CAIRN, &words(line)), None, "{line}");
         }
     }
 

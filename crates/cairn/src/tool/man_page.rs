@@ -6,7 +6,7 @@ use ctl::Command;
 use settings::flags::{FLAGS, Flag, Kind, Status};
 
 use super::commands::{CAIRN, paths};
-use crate::help::holds;
+use crate::help::describe_kind;
 
 /// The sections before the flags.
 const HEAD: &str = r#".SH NAME
@@ -100,7 +100,7 @@ pub(super) fn page() -> String {
 fn describe(page: &mut String, flag: &Flag) {
     let value = match flag.kind {
         Kind::Bool => String::new(),
-        kind => format!(" \\fI{}\\fP", roff(&holds(kind))),
+        kind => format!(" \\fI{}\\fP", roff(&describe_kind(kind))),
     };
     let _ = writeln!(page, ".TP\n\\fB\\-\\-{}\\fP{value}\n{}", roff(flag.name), roff(flag.help));
     if !flag.default.is_empty() {
@@ -141,7 +141,7 @@ fn roff(text: &str) -> String {
         false => format!("\\[u{:04X}]", u32::from(letter)),
     };
     let text: String = text.chars().map(ascii).collect();
-    // A line that begins with one of these is a request.
+    // roff reads a line that begins with a dot or an apostrophe as a formatting request.
     if text.starts_with(['.', '\'']) { format!("\\&{text}") } else { text }
 }
 

@@ -40,9 +40,10 @@ pub(super) fn check_version(call: &Call) -> Result<String, Failure> {
     Ok(String::new())
 }
 
+/// The directories that `--data-dir` and `--wal-dir` name. Fails with a suggestion if the member is in a subdirectory.
 fn member_dirs(call: &Call) -> Result<DataDir, Failure> {
     let dirs = member_files(call, call.flags.text("wal-dir"))?;
-    // Debian's package and the images keep the data directory one level below the well-known one.
+    // Debian's package and the container images keep the data in a subdirectory of the well-known path, so operators often pass the parent.
     let mut below = dirs.root().read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
     let has_member = |dir: &DataDir| dir.contents().is_ok_and(|found| found.has_member());
     if !has_member(&dirs)
@@ -54,7 +55,7 @@ fn member_dirs(call: &Call) -> Result<DataDir, Failure> {
     Ok(dirs)
 }
 
-/// `migrate export`.
+/// `migrate export`: converts a stopped member's data directory to etcd's format.
 pub(super) fn export(call: &Call) -> Result<String, Failure> {
     let dirs = member_dirs(call)?;
     let to = call.flags.text("to");
@@ -94,7 +95,7 @@ fn summary(exported: &Exported, at: &Path) -> String {
     )
 }
 
-/// `migrate clean`.
+/// `migrate clean`: deletes the old files that a conversion has kept.
 pub(super) fn clean(call: &Call) -> Result<String, Failure> {
     let dirs = member_dirs(call)?;
     let kept = migrate::dispensable(&dirs).map_err(failure)?;

@@ -1,4 +1,4 @@
-//! Results in etcdutl's formats.
+//! Prints the results of `snapshot status` and `hashkv` in etcdutl's formats.
 
 use api::human_size;
 use ctl::{Failure, table};
@@ -31,7 +31,7 @@ impl Format {
 pub(super) fn status(status: &Status, format: Format) -> String {
     let Status { hash, revision, total_key, total_size, version } = status;
     match format {
-        // A map would not keep etcd's order of fields.
+        // The JSON is formatted by hand, since a map would not keep etcd's order of fields.
         Format::Json => format!(
             "{{\"hash\":{hash},\"revision\":{revision},\"totalKey\":{total_key},\"totalSize\":{total_size},\
              \"version\":{}}}\n",

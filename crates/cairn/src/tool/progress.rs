@@ -1,4 +1,4 @@
-//! The progress of a subcommand, on a terminal.
+//! Shows the progress of a command on a terminal.
 
 pub(super) use ctl::progress::Line;
 

@@ -1,4 +1,4 @@
-//! `snapshot restore`.
+//! `cairn snapshot restore`, and the parts that `cairn restore` shares with it: the flags of the new member, and the instructions for the other members.
 
 use std::path::{Path, PathBuf};
 
@@ -19,14 +19,14 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     make(&parse(call)?)
 }
 
-/// Makes the member.
+/// Creates the member's data directory, with etcdutl's log messages. Returns the text to print.
 pub(super) fn make(options: &Restore) -> Result<String, Failure> {
     ctl::cleanup::on_signals()?;
     super::files::warn_of_decompression(&options.snapshot, options.compresses);
-    // A restore does not depend on the log.
+    // If the log cannot be started, the restore continues without it.
     let format = Some(logging::Format::Console);
     let _ = logging::start(&logging::Options { format, ..logging::Options::default() });
-    // Written before an error is printed, which then comes last.
+    // The guard flushes the log on return, so that an error message is printed after the log's lines.
     let _finish = logging::Finish;
     let data_dir = options.data_dir.display().to_string();
     let note = |message: &str| {
@@ -68,12 +68,12 @@ fn parse(call: &Call) -> Result<Restore, Failure> {
         etcd_wal_dir: Some(etcd_wal_dir).filter(|dir| !dir.is_empty()).map(PathBuf::from),
         skip_hash_check: call.flags.is_set("skip-hash-check"),
         bump,
-        has_second_name: call.program() != "cairn",
+        has_db_hard_link: call.program() != "cairn",
         ..new_member(call)?
     })
 }
 
-/// Reads what is the same for all kinds of backups.
+/// Reads the flags that describe the new member, which both restore commands have.
 pub(super) fn new_member(call: &Call) -> Result<Restore, Failure> {
     let text = |name| call.flags.text(name).to_owned();
     let name = text("name");
@@ -93,12 +93,13 @@ pub(super) fn new_member(call: &Call) -> Result<Restore, Failure> {
     })
 }
 
-/// The token for a restore of the cluster `source`. The default flags give one cluster ID, which all clusters that are restored
-/// without flags would share, and with it their backups. So only the cluster that has this ID gets it.
+/// The cluster token for a restore of the cluster with the ID `source`.
+///
+/// The default flags always give the same cluster ID, so all clusters that are restored without flags would share one ID, and one backup folder. Therefore the token gets `source` as a suffix, unless flags are given or the default ID is `source` itself.
 pub(super) fn token(call: &Call, options: &Restore, source: u64) -> String {
     let has_flags = ["initial-cluster", "initial-cluster-token"].iter().any(|flag| call.flags.is_given(flag));
-    let ids = server::founders(&options.members, &options.token)
-        .map(|founders| Vec::from_iter(founders.into_keys()));
+    let ids = server::initial_members(&options.members, &options.token)
+        .map(|initial_members| Vec::from_iter(initial_members.into_keys()));
     match has_flags || ids.is_ok_and(|ids| server::cluster_id(&ids) == source) {
         true => options.token.clone(),
         false => format!("{}-{source:x}", options.token),
@@ -122,7 +123,7 @@ pub(super) fn next_steps(call: &Call, options: &Restore, state: &str) -> String 
     }
     let is_given =
         |name: &&str| call.flags.known().iter().any(|flag| flag.name == *name) && call.flags.is_given(name);
-    // It is one of the printed commands itself.
+    // This call is itself one of the printed commands, so it needs no further instructions.
     if ["index", "bump-revision"].iter().all(is_given) {
         return String::new();
     }
@@ -198,8 +199,8 @@ mod tests {
             let line: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
             let call = ctl::parse(&CAIRN, &line).unwrap();
             let options = new_member(&call).unwrap();
-            let founders = server::founders(&options.members, &token(&call, &options, source)).unwrap();
-            server::cluster_id(&Vec::from_iter(founders.into_keys()))
+            let initial_members = server::initial_members(&options.members, &token(&call, &options, source)).unwrap();
+            server::cluster_id(&Vec::from_iter(initial_members.into_keys()))
         };
         let [one, other, default] = [1, 2, DEFAULT].map(|source| id("restore s3://b", source));
         assert!(one != other && one != DEFAULT && default == DEFAULT);

@@ -6,7 +6,7 @@ use ctl::Call;
 
 use crate::offline;
 
-/// Errors that may pass once a member has stopped.
+/// An error that can mean that a member is still running.
 pub(super) trait InUse {
     /// True if another process uses the data directory.
     fn is_in_use(&self) -> bool;

@@ -1,7 +1,6 @@
-//! The step between the command and each of its servers.
+//! Starts the test's servers so that they cannot outlive `cairn check linearizability`.
 //!
-//! The command starts itself with a hidden flag, and that process becomes the server. In between it asks the kernel to
-//! kill it when the command dies, even by SIGKILL. This needs neither unsafe code nor another program.
+//! For each server, the command runs its own binary with a hidden flag. That child process requests SIGKILL for when its parent dies, even by SIGKILL, and then replaces itself with the server by `exec`. This needs neither unsafe code nor another program.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
@@ -11,21 +10,22 @@ use go_compat::flags::Flags;
 use process_harness::{Launch, Process, Signal};
 use rustix::process::{Pid, kill_process_group};
 
-/// Its value is the process ID of the command.
+/// The hidden flag that marks the child process. Its value is the process ID of the parent command.
 pub(crate) const FLAG: &str = "server-of";
 
+/// Changes `launch` so that the server is started through [`become_server`].
 pub(crate) fn wrap(launch: Launch) -> Result<Launch> {
-    let own = std::env::current_exe().context("cannot find the path of the cairn binary")?;
+    let cairn_binary = std::env::current_exe().context("cannot find the path of the cairn binary")?;
     let flag = format!("--{FLAG}={}", std::process::id());
-    Ok(launch.through(&own.to_string_lossy(), &["check", "linearizability", &flag, "--"]))
+    Ok(launch.through(&cairn_binary.to_string_lossy(), &["check", "linearizability", &flag, "--"]))
 }
 
-/// Replaces this process by the server in `line` if a run has started it for that, and otherwise returns.
+/// If the hidden flag is given, replaces this process with the server whose program and arguments are in `command_line`. Otherwise returns without effect.
 ///
 /// # Errors
-/// The server cannot be executed, or the run is over.
-pub fn become_server(flags: &Flags, line: &[String]) -> Result<()> {
-    let Some((program, arguments)) = line.split_first().filter(|_| flags.is_given(FLAG)) else {
+/// Fails if the server cannot be executed, or if the parent command has already exited.
+pub fn become_server(flags: &Flags, command_line: &[String]) -> Result<()> {
+    let Some((program, arguments)) = command_line.split_first().filter(|_| flags.is_given(FLAG)) else {
         return Ok(());
     };
     #[cfg(target_os = "linux")]
@@ -34,7 +34,7 @@ pub fn become_server(flags: &Flags, line: &[String]) -> Result<()> {
         u64::from(std::os::unix::process::parent_id()) == flags.uint(FLAG),
         "the test has already exited, so its server is not started"
     );
-    // In a group of its own, it does not receive the terminal's Ctrl-C, which would look like a crash.
+    // The server gets its own process group, so that it does not receive the terminal's Ctrl-C. Its exit would look like a crash.
     let error = command(program.as_ref()).args(arguments).process_group(0).exec();
     Err(error).with_context(|| format!("cannot run {program}"))
 }
@@ -42,12 +42,12 @@ pub fn become_server(flags: &Flags, line: &[String]) -> Result<()> {
 /// Sends a signal to a server and its children, since `--server` may name a script that does not `exec`.
 pub(crate) fn signal(process: &Process, signal: Signal) -> Result<()> {
     let group = Pid::from_raw(process.id().cast_signed()).context("a process has an ID")?;
-    // A server that has only just been started has no group yet.
+    // A server that has only just been started has no process group yet, so it is also signalled directly.
     let _ = kill_process_group(group, signal);
     process.signal(signal)
 }
 
-/// A server without the variables that configure the user's real one, such as its data directory or its backups.
+/// Builds the command for a test server. It omits the environment variables that configure the user's real server, such as its data directory or its backups.
 pub(crate) fn command(program: &std::path::Path) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {

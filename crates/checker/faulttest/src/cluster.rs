@@ -16,38 +16,39 @@ use crate::{Options, child, progress};
 
 /// The heartbeat interval, unless a round trip is longer. It is short, so that elections are frequent.
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(50);
-/// Settings under which snapshots and progress notifications are frequent. A server gets those that its
-/// `--help` lists, with or without the prefix `experimental-`.
+/// Server flags that make snapshots and progress notifications frequent. A server gets each flag that its `--help` lists, with or without the prefix `experimental-`.
 const TUNING: [(&str, &str); 4] = [
     ("snapshot-count", "100"),
     ("snapshot-catchup-entries", "100"),
     ("watch-progress-notify-interval", "200ms"),
-    // The check refuses a new member for five seconds after each fault.
+    // The strict check would refuse to add a member for five seconds after each fault.
     ("strict-reconfig-check", "false"),
 ];
-/// Replicas are in three levels of two. Each can turn to any server of the level above.
+/// The number of replicas with `--replicas`. They form a tree with three levels of two, and each replica can use any server of the level above as its source.
 const REPLICAS: usize = 6;
 
-struct Server {
+/// A binary of etcd or Cairn under test, and the flags to start it with.
+struct ServerBinary {
     path: PathBuf,
-    /// Such as `etcd 3.5.1`, for people.
+    /// The human-readable version, such as `etcd 3.5.1`.
     version: String,
     flags: Vec<String>,
 }
 
-impl Server {
+impl ServerBinary {
+    /// Runs the binary with `--version` and `--help`, to learn its version and the [`TUNING`] flags that it supports.
     fn examine(path: &Path) -> Result<Self> {
-        let ask = |flag| {
+        let run_with = |flag| {
             let output = child::command(path)
                 .arg(flag)
                 .output()
                 .with_context(|| format!("cannot run {}", path.display()))?;
             anyhow::Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
         };
-        let versions = ask("--version")?;
+        let versions = run_with("--version")?;
         let version = |start: &str| versions.lines().find(|line| line.starts_with(start));
         let version = version("Cairn Version:").or(version("etcd Version:"));
-        let help = ask("--help")?;
+        let help = run_with("--help")?;
         let flags = TUNING.iter().filter_map(|(name, value)| {
             let spellings = [format!("--{name}"), format!("--experimental-{name}")];
             spellings.iter().find(|flag| help.contains(*flag)).map(|flag| format!("{flag}={value}"))
@@ -60,22 +61,24 @@ impl Server {
     }
 }
 
-/// Where a server is in a change of members. Only a regular one must never exit.
+/// A server's state while the nemesis changes the membership. A server in the state `Regular` must never exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum MembershipState {
+    /// No membership change or file damage affects the server.
     Regular,
-    /// Its removal has been requested.
+    /// The server's removal from the cluster has been requested.
     Removed,
+    /// The nemesis has deliberately corrupted the server's files.
     Damaged,
-    /// It is stopped, and nothing starts it.
+    /// The server is stopped, and is not restarted.
     Retired,
-    /// It has not served yet, and exits if it reaches no other member.
+    /// The server was added, but has not served a read yet. It exits if it reaches no other member.
     Joining,
 }
 
-impl Standing {
-    /// Why a server with this log was allowed to exit. etcd panics to refuse something, but a panic of Cairn is a bug.
-    fn excuse(self, log: &[String]) -> Option<&'static str> {
+impl MembershipState {
+    /// Returns the cause that allows a server in this state to exit, or `None` if the exit is unexpected. etcd refuses some starts with a panic, but a Rust panic in the `log` of a removed or joining member is a bug in Cairn.
+    fn allowed_exit_cause(self, log: &[String]) -> Option<&'static str> {
         match self {
             Self::Regular | Self::Retired => None,
             Self::Damaged => Some("damaged"),
@@ -86,18 +89,21 @@ impl Standing {
     }
 }
 
+/// One member or replica. It keeps its name, ports and directory across restarts.
 struct Node {
-    standing: Cell<Standing>,
+    membership: Cell<MembershipState>,
     process: RefCell<Option<Process>>,
     settings: RefCell<Member>,
     id: Cell<u64>,
 }
 
+/// The local test cluster. Methods identify a server by its index in `nodes`.
 pub(crate) struct Cluster {
     /// The members, and then the replicas.
     nodes: Vec<Node>,
-    /// The nodes use them in turn.
-    servers: Vec<Server>,
+    /// The binaries under test, which are assigned to the nodes round-robin.
+    servers: Vec<ServerBinary>,
+    /// The number of members, not counting replicas.
     pub(crate) members: usize,
     pub(crate) links: Links,
     data: PathBuf,
@@ -106,10 +112,10 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Reserves ports and creates directories, but starts nothing.
     pub(crate) fn prepare(options: &Options) -> Result<Self> {
-        let own = [std::env::current_exe().context("cannot find the path of the cairn binary")?];
-        let paths = if options.servers.is_empty() { &own[..] } else { &options.servers };
-        let mut servers: Vec<Server> =
-            paths.iter().map(|path| Server::examine(path)).collect::<Result<_>>()?;
+        let cairn_binary = [std::env::current_exe().context("cannot find the path of the cairn binary")?];
+        let paths = if options.servers.is_empty() { &cairn_binary[..] } else { &options.servers };
+        let mut servers: Vec<ServerBinary> =
+            paths.iter().map(|path| ServerBinary::examine(path)).collect::<Result<_>>()?;
         if servers.len() > 1 && servers.iter().all(|server| server.version == servers[0].version) {
             servers.iter_mut().for_each(|server| server.version += &format!(" ({})", server.path.display()));
         }
@@ -134,18 +140,18 @@ impl Cluster {
             links.add_front(index, member.front.insert(Port::reserve()?), &member.peer)?;
             member.log = Some(logs.join(format!("{name}.log")));
             if let Some(replica) = index.checked_sub(members) {
-                let level = index - replica % 2;
-                let above = if replica < 2 { &all[..members] } else { &all[level - 2..level] };
+                let level_start = index - replica % 2;
+                let above = if replica < 2 { &all[..members] } else { &all[level_start - 2..level_start] };
                 let mut sources: Vec<String> = above.iter().map(Member::advertised).collect();
                 sources.rotate_left(replica % 2);
                 member.sources = sources.join(",");
-                Member::found([&mut member]);
+                Member::form_cluster([&mut member]);
             }
             all.push(member);
         }
-        Member::found(&mut all[..members]);
+        Member::form_cluster(&mut all[..members]);
         let node = |member: Member| Node {
-            standing: Standing::Regular.into(),
+            membership: MembershipState::Regular.into(),
             process: None.into(),
             settings: member.into(),
             id: 0.into(),
@@ -157,10 +163,11 @@ impl Cluster {
         self.nodes.len()
     }
 
-    fn server(&self, index: usize) -> &Server {
+    fn server(&self, index: usize) -> &ServerBinary {
         &self.servers[index % self.servers.len()]
     }
 
+    /// A human-readable description, such as `3 members of etcd 3.5.1`.
     pub(crate) fn describe(&self) -> String {
         let named = |index| format!("{}: {}", self.name(index), self.server(index).version);
         match (&self.servers[..], self.members, self.size() - self.members) {
@@ -189,6 +196,7 @@ impl Cluster {
         self.nodes[index].id.get()
     }
 
+    /// Records a server's member ID, by which the link proxies recognize its connections.
     fn identify(&self, index: usize, id: u64) {
         self.nodes[index].id.set(id);
         self.links.identify(id, index);
@@ -198,36 +206,38 @@ impl Cluster {
         self.nodes[index].settings.borrow().directory.clone()
     }
 
-    /// The members that no change concerns. There is always one.
+    /// The members in the state [`MembershipState::Regular`]. There is always at least one.
     pub(crate) fn regular(&self) -> Vec<usize> {
-        (0..self.members).filter(|&index| self.nodes[index].standing.get() == Standing::Regular).collect()
+        (0..self.members).filter(|&index| self.nodes[index].membership.get() == MembershipState::Regular).collect()
     }
 
+    /// Whether the server is meant to run, which is true unless it is retired.
     pub(crate) fn is_present(&self, index: usize) -> bool {
-        self.nodes[index].standing.get() != Standing::Retired
+        self.nodes[index].membership.get() != MembershipState::Retired
     }
 
     pub(crate) fn is_running(&self, index: usize) -> bool {
         self.nodes[index].process.borrow().as_ref().is_some_and(|process| process.ended().is_none())
     }
 
-    pub(crate) fn set_standing(&self, run: &Run, index: usize, standing: Standing) {
+    /// Changes a server's state, and steers the clients away from it while it is retired or joining.
+    pub(crate) fn set_membership(&self, run: &Run, index: usize, membership: MembershipState) {
         self.record_exits(run);
-        self.nodes[index].standing.set(standing);
+        self.nodes[index].membership.set(membership);
         let mut absent = run.hints.absent.borrow_mut();
         absent.retain(|other| *other != index);
-        absent.extend(matches!(standing, Standing::Retired | Standing::Joining).then_some(index));
+        absent.extend(matches!(membership, MembershipState::Retired | MembershipState::Joining).then_some(index));
     }
 
-    /// The first `count` members, except the last that runs each binary. Its removal could raise the cluster's version above its own.
+    /// Chooses up to `count` of `members` for replacement. The last one that runs each binary is spared, because its removal could raise the cluster version above the version that it supports.
     pub(crate) fn replaceable(&self, members: Vec<usize>, count: usize) -> Vec<usize> {
         let path = |at: usize| &self.server(members[at]).path;
-        let has_twin = |&at: &usize| (at + 1..members.len()).any(|later| path(later) == path(at));
-        (0..members.len()).filter(has_twin).map(|at| members[at]).take(count).collect()
+        let has_same_binary_later = |&at: &usize| (at + 1..members.len()).any(|later| path(later) == path(at));
+        (0..members.len()).filter(has_same_binary_later).map(|at| members[at]).take(count).collect()
     }
 
-    /// The number of entries after which a leader has certainly dropped the first from its log.
-    pub(crate) fn log_length(&self, index: usize) -> u64 {
+    /// The number of new Raft log entries after which this member, as the leader, has certainly compacted the first of them away.
+    pub(crate) fn entries_until_compaction(&self, index: usize) -> u64 {
         let setting = |name: &str, default: u64| {
             let words: Vec<&str> = self.server(index).flags.iter().flat_map(|flag| flag.split('=')).collect();
             let last = words.windows(2).rfind(|pair| pair[0].ends_with(name));
@@ -237,9 +247,9 @@ impl Cluster {
             .saturating_add(setting("-snapshot-count", 10_000).saturating_mul(3))
     }
 
-    /// Starts all servers, and waits until they have a leader. If one then completes no reads, the report shows that.
+    /// Starts all servers, and waits until they agree on a leader. A server that completes no reads does not fail the start: the report names it.
     pub(crate) async fn boot(&self, run: &Run) -> Result<()> {
-        self.revive()?;
+        self.resume_all()?;
         let deadline = Instant::now() + process_harness::TIMEOUT;
         while self.leader(run).await.is_none() {
             if let Some((index, status, log)) = self.take_exit() {
@@ -261,7 +271,7 @@ impl Cluster {
     }
 
     /// Resumes paused servers, and starts those that do not run.
-    pub(crate) fn revive(&self) -> Result<()> {
+    pub(crate) fn resume_all(&self) -> Result<()> {
         for (index, node) in self.nodes.iter().enumerate() {
             node.process.borrow().iter().try_for_each(|process| child::signal(process, Signal::CONT))?;
             self.start(index)?;
@@ -271,7 +281,7 @@ impl Cluster {
 
     /// Starts a server, unless it has a process or is retired.
     pub(crate) fn start(&self, index: usize) -> Result<()> {
-        let (node, Server { path, flags, .. }) = (&self.nodes[index], self.server(index));
+        let (node, ServerBinary { path, flags, .. }) = (&self.nodes[index], self.server(index));
         if self.is_present(index) && node.process.borrow().is_none() {
             node.process.replace(Some(child::wrap(node.settings.borrow().launch(path, flags))?.spawn()?));
         }
@@ -290,7 +300,7 @@ impl Cluster {
         })
     }
 
-    /// Kills these servers at the same moment.
+    /// Kills these servers simultaneously.
     pub(crate) fn kill(&self, run: &Run, indexes: &[usize]) -> Result<()> {
         self.record_exits(run);
         let result = self.signal(indexes, Signal::KILL);
@@ -301,21 +311,21 @@ impl Cluster {
     /// Kills a member if it runs, and keeps it stopped.
     pub(crate) fn retire(&self, run: &Run, index: usize) {
         let _ = self.kill(run, &[index]);
-        self.set_standing(run, index, Standing::Retired);
+        self.set_membership(run, index, MembershipState::Retired);
     }
 
     /// Prepares a retired member to join with a new ID and without data.
     pub(crate) fn wipe(&self, index: usize, id: u64) -> Result<()> {
         self.identify(index, id);
         let members = self.regular().into_iter().chain([index]);
-        let members = Vec::from_iter(members.map(|one| format!("{}={}", self.name(one), self.peer_url(one))));
+        let members = Vec::from_iter(members.map(|member| format!("{}={}", self.name(member), self.peer_url(member))));
         let mut settings = self.nodes[index].settings.borrow_mut();
-        settings.founders = members.join(",");
+        settings.initial_cluster = members.join(",");
         settings.state = "existing";
         Ok(std::fs::remove_dir_all(&settings.directory)?)
     }
 
-    /// The index, the status and the log of a server that has exited by itself.
+    /// Finds a server that has exited by itself, and removes its process. Returns its index, exit status and server log.
     fn take_exit(&self) -> Option<(usize, String, Vec<String>)> {
         self.nodes.iter().enumerate().find_map(|(index, node)| {
             let process = node.process.borrow_mut().take_if(|process| process.ended().is_some())?;
@@ -323,10 +333,11 @@ impl Cluster {
         })
     }
 
+    /// Records in the run's journal each server that has exited by itself, as an allowed or an unexpected exit.
     pub(crate) fn record_exits(&self, run: &Run) {
         while let Some((index, status, log)) = self.take_exit() {
             let name = self.name(index);
-            let cause = self.nodes[index].standing.get().excuse(&log);
+            let cause = self.nodes[index].membership.get().allowed_exit_cause(&log);
             let [node, code, log] = [&name, &status, &excerpt(&log)].map(|text| string(text));
             let exit = format!(":node {node}, :status {code}, :log {log}");
             if let Some(cause) = cause {
@@ -338,28 +349,28 @@ impl Cluster {
         }
     }
 
-    /// The first member that claims to lead. During a fault, another one may have deposed it.
-    pub(crate) async fn claimant(&self, run: &Run) -> Option<usize> {
+    /// The first member that reports itself as the leader. During a fault, another member may already have deposed it.
+    pub(crate) async fn claimed_leader(&self, run: &Run) -> Option<usize> {
         let claim = async |index| loop {
-            let status = async { run.connect(index).await?.ask(StatusRequest {}).await }.await;
+            let status = async { run.connect(index).await?.call(StatusRequest {}).await }.await;
             if status.is_ok_and(|status| status.leader == self.id(index)) {
                 return index;
             }
             sleep(HEARTBEAT).await;
         };
         let claims = select_all((0..self.members).map(|index| Box::pin(claim(index))));
-        timeout(2 * run.limit(), claims).await.ok().map(|(index, ..)| index)
+        timeout(2 * run.request_timeout(), claims).await.ok().map(|(index, ..)| index)
     }
 
     /// The leader, if all members agree on it and all servers respond.
     pub(crate) async fn leader(&self, run: &Run) -> Option<usize> {
-        let ask = async |index| {
+        let status_of = async |index| {
             let connection = run.connect(index).await.ok()?;
-            let status = connection.ask(StatusRequest {}).await.ok()?;
+            let status = connection.call(StatusRequest {}).await.ok()?;
             self.identify(index, status.header?.member_id);
             Some((self.id(index), status.leader, status.raft_term))
         };
-        let views: Vec<_> = join_all((0..self.size()).map(ask)).await.into_iter().collect::<Option<_>>()?;
+        let views: Vec<_> = join_all((0..self.size()).map(status_of)).await.into_iter().collect::<Option<_>>()?;
         process_harness::agreed_leader(&views[..self.members])
     }
 }
@@ -372,12 +383,12 @@ impl Drop for Cluster {
     }
 }
 
-/// The last lines of a log. A stack trace or a usage text can follow the reason, so its beginning is kept too.
+/// The last lines of a server log. A long stack trace or usage text can follow the cause of the exit, so the excerpt also has the last JSON line and the few lines after it.
 fn excerpt(lines: &[String]) -> String {
     let tail = lines.len().saturating_sub(8);
-    let plain = lines.iter().rposition(|line| line.starts_with('{')).unwrap_or(0).min(tail);
-    let head = &lines[plain..tail.min(plain + 4)];
-    let gap = (plain + head.len() < tail).then(|| "…".to_owned());
+    let last_json_line = lines.iter().rposition(|line| line.starts_with('{')).unwrap_or(0).min(tail);
+    let head = &lines[last_json_line..tail.min(last_json_line + 4)];
+    let gap = (last_json_line + head.len() < tail).then(|| "…".to_owned());
     let shown = head.iter().chain(&gap).chain(&lines[tail..]);
     shown.map(|line| line.chars().take(400).collect()).collect::<Vec<String>>().join("\n")
 }

@@ -1,4 +1,4 @@
-//! Records each member's revision and hash at the end of a run, and those of damaged members before they are replaced.
+//! Records each member's revision and KV hash, so that `history-checker` can detect diverged members. This happens at the end of a run, and before a deliberately damaged member is replaced.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -8,33 +8,34 @@ use history_checker::MEMBERS;
 use history_checker::edn::vector;
 
 use crate::requests::{get, put, revision};
-use crate::run::{Connection, LONG_LIMIT, Run};
-use crate::worker::Undone::Failed;
+use crate::run::{Connection, LONG_TIMEOUT, Run};
+use crate::worker::OperationError::Failed;
 use crate::worker::{PROCESSES, Worker, done};
 
-/// A compaction between two requests makes their hashes incomparable.
+/// How often the final comparison is tried. A compaction between two requests makes their hashes incomparable.
 const ATTEMPTS: usize = 3;
 
+/// Records the final comparison of all members. If it stays incomplete, adds the reasons to the journal as notes.
 pub(crate) async fn compare(worker: &mut Worker) {
     let run = Rc::clone(&worker.run);
-    let mut obstacles = Vec::new();
+    let mut notes = Vec::new();
     for _ in 0..ATTEMPTS {
-        // Waiting for a dead member between the others would leave time for a compaction.
-        let answers = run.probe().await;
-        let (alive, dead): (Vec<_>, Vec<_>) = (0..answers.len()).partition(|&index| answers[index]);
-        let silent = |index: &usize| {
+        // Dead members are skipped, because waiting for their timeouts would leave time for a compaction.
+        let responds = run.probe().await;
+        let (alive, dead): (Vec<_>, Vec<_>) = (0..responds.len()).partition(|&index| responds[index]);
+        let unresponsive_note = |index: &usize| {
             format!(
                 "{} did not respond at the end of the test, so its data was not compared with that of the \
                  other members.",
                 run.names[*index]
             )
         };
-        obstacles = dead.iter().map(silent).collect();
-        if let Err(reason) = attempt(worker, &alive).await {
-            obstacles.push(format!("The members' KV hashes could not be compared: {reason}."));
+        notes = dead.iter().map(unresponsive_note).collect();
+        if let Err(reason) = record_hashes(worker, &alive).await {
+            notes.push(format!("The members' KV hashes could not be compared: {reason}."));
         }
-        // The user may have stopped a member for good.
-        if obstacles.is_empty() || run.options.is_external && obstacles.len() == dead.len() {
+        // With `--endpoints`, the user may have stopped a member for good, so dead members alone cause no retry.
+        if notes.is_empty() || run.options.is_external && notes.len() == dead.len() {
             break;
         }
         tokio::time::sleep(Duration::from_millis(300)).await;
@@ -42,21 +43,22 @@ pub(crate) async fn compare(worker: &mut Worker) {
     if run.options.is_external && run.names.len() == 1 {
         run.recorder.note("The members' data was not compared, since --endpoints has only one endpoint.");
     }
-    obstacles.iter().for_each(|sentence| run.recorder.note(sentence));
+    notes.iter().for_each(|sentence| run.recorder.note(sentence));
 }
 
-/// Compares some members once, as far as they respond.
-pub(crate) async fn sample(run: &Rc<Run>, members: &[usize]) {
-    let _ = attempt(&mut Worker::new(run, PROCESSES - 2, None), members).await;
+/// Records one comparison of these members during the run, and ignores those that do not respond.
+pub(crate) async fn compare_once(run: &Rc<Run>, members: &[usize]) {
+    let _ = record_hashes(&mut Worker::new(run, PROCESSES - 2, None), members).await;
 }
 
-async fn attempt(worker: &mut Worker, alive: &[usize]) -> Result<(), String> {
+/// Writes a marker key. Then records, for each member, `[revision compacted hash]`: the revision at which it has that key, its compacted revision, and its hash at the key's revision. The error says why the hashes cannot be compared.
+async fn record_hashes(worker: &mut Worker, alive: &[usize]) -> Result<(), String> {
     let run = Rc::clone(&worker.run);
     let mut marker = Err("no member responds".to_owned());
     for &index in alive {
-        // A new key each time, since a put that has failed may still be applied.
+        // Each put uses a new key, since a put that has failed may still be applied.
         let key = run.key(&format!("end/{}", run.new_value()));
-        let result = async { run.connect(index).await?.ask(put(&key, "")).await }.await;
+        let result = async { run.connect(index).await?.call(put(&key, "")).await }.await;
         marker = result.map(|response| (key, revision(response.header))).map_err(|error| error.to_string());
         if marker.is_ok() {
             break;
@@ -67,10 +69,10 @@ async fn attempt(worker: &mut Worker, alive: &[usize]) -> Result<(), String> {
     let mut compacted = None;
     for &index in alive {
         let name = &run.names[index];
-        let work = async |to: Connection| {
-            let found = to.ask(get(&key)).await.map_err(Failed)?;
+        let work = async |connection: Connection| {
+            let found = connection.call(get(&key)).await.map_err(Failed)?;
             let mut state = vec![found.kvs.first().map_or(0, |kv| kv.mod_revision)];
-            match to.ask_within(HashKvRequest { revision: state[0] }, LONG_LIMIT).await {
+            match connection.call_within(HashKvRequest { revision: state[0] }, LONG_TIMEOUT).await {
                 Ok(hash) => {
                     // Servers report "never compacted" as -1 or 0.
                     state.extend([hash.compact_revision.max(0), hash.hash.into()]);

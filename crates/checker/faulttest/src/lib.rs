@@ -1,8 +1,13 @@
-//! `cairn check linearizability`: clients work on a cluster while it suffers faults, and `history-checker` checks their histories.
+//! `cairn check linearizability`: runs clients against a cluster while it injects faults, and has `history-checker` check the recorded histories.
 //!
 //! [`record`] writes a directory, and [`conclude`] reads nothing else. All clients run on one thread and read one clock,
 //! before they send a request and after they have its response. A busy machine therefore only makes operations look
 //! longer, which can hide a violation but cannot cause one.
+//!
+//! The terms are mostly Jepsen's. The *nemesis* injects the faults. A *workload* is a kind of client, and a *history* is a file
+//! with the operations of its clients. Each workload moves to new keys and a new history every few seconds, which is one *round*.
+//! The *journal* records all else: settings, faults and exits. A *planted* mistake is one that the clients make on purpose, to
+//! show that the check finds it.
 //!
 //! | module | contents |
 //! |---|---|
@@ -37,15 +42,15 @@ pub use options::{DESCRIPTION, EXAMPLES, FLAGS, Options};
 pub use session::record;
 
 /// The exit code of a run without a verdict, and of every error.
-pub const NO_VERDICT: u8 = history_checker::Verdict::Unknown as u8;
+pub const NO_VERDICT: u8 = history_checker::HistoryVerdict::Unknown as u8;
 
-/// Judges a recorded run or a history of Jepsen, prints the result, and returns the exit code.
+/// Checks a recorded run or a Jepsen history, prints the result, and returns the exit code.
 ///
 /// # Errors
-/// The directory has no run, or the file cannot be read.
+/// Fails if the directory has no recorded run, or if the file cannot be read.
 pub fn conclude(options: &Options) -> anyhow::Result<u8> {
-    let in_store = options.directory.join("history.edn");
-    let file = if in_store.exists() { &in_store } else { &options.directory };
+    let jepsen_history = options.directory.join("history.edn");
+    let file = if jepsen_history.exists() { &jepsen_history } else { &options.directory };
     let (text, verdict) = if file.is_dir() {
         conclude_run(options)?
     } else {
@@ -59,21 +64,22 @@ pub fn conclude(options: &Options) -> anyhow::Result<u8> {
     Ok(verdict as u8)
 }
 
-/// Judges a directory, and writes its report.
-fn conclude_run(options: &Options) -> anyhow::Result<(String, history_checker::Verdict)> {
-    let judgment = history_checker::judge(&options.directory, options.workloads.as_deref())
+/// Checks the run in a directory, and writes its HTML report. Returns the summary for the terminal, and the verdict.
+fn conclude_run(options: &Options) -> anyhow::Result<(String, history_checker::HistoryVerdict)> {
+    let checked_run = history_checker::check_run(&options.directory, options.workloads.as_deref())
         .map_err(anyhow::Error::msg)?;
-    // The judgment of some workloads must not replace that of the whole run.
-    let is_partial = options.workloads.as_ref().is_some_and(|chosen| *chosen != judgment.journal.workloads);
+    // The report for a subset of the workloads must not overwrite the report of the whole run.
+    let is_partial = options.workloads.as_ref().is_some_and(|chosen| *chosen != checked_run.journal.workloads);
     let path = options.directory.join(if is_partial { "report-partial.html" } else { "report.html" });
-    let mut text = summary::text(&judgment);
-    match std::fs::write(&path, report::html(&judgment)) {
+    let mut text = summary::text(&checked_run);
+    match std::fs::write(&path, report::html(&checked_run)) {
         Ok(()) => text += &format!("Report: {}\n", path.display()),
         Err(error) => progress(&format!("Cannot write {}: {error}", path.display())),
     }
-    Ok((text, judgment.verdict))
+    Ok((text, checked_run.verdict))
 }
 
+/// Prints a progress message to standard error.
 fn progress(line: &str) {
     let _ = writeln!(tty::stderr(), "{line}");
 }

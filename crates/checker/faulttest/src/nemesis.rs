@@ -1,10 +1,8 @@
-//! Injects the faults of the schedule, and compacts beside them.
+//! Injects the scheduled faults into the test cluster, and concurrently compacts its history.
 //!
-//! A fault counts only if its effect was seen: a running process got the signal, a link obstructed traffic, or the server
-//! confirmed the request. The next group of faults begins when all servers answer again.
+//! A fault counts only if its effect was observed: a running process got the signal, a link obstructed traffic, or the server confirmed the request. Faults come in groups of one to three, and the next group begins when all servers respond again.
 //!
-//! Within a group, each [`Layer`] has one fault at a time, and healing it leaves the other layers as they are. Faults of processes and
-//! of the network end by the clock, so a change of members can wait for them.
+//! Each fault acts on one [`Layer`]: processes, the network, or the membership. A layer has one fault at a time, and healing it does not affect the other layers. Process and network faults end after a set time, so a membership change can wait for them.
 
 mod damage;
 mod membership;
@@ -25,27 +23,28 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, HEARTBEAT};
 use crate::requests::{delete, put, revision};
-use crate::run::{LIMIT, LONG_LIMIT, Run};
-use crate::schedule::{Fault, Layer, Turn, groups};
+use crate::run::{REQUEST_TIMEOUT, LONG_TIMEOUT, Run};
+use crate::schedule::{Fault, Layer, ScheduledFault, groups};
 use crate::{progress, workloads};
 
 /// The time in which a healed cluster must serve again.
 const RECOVERY: Duration = Duration::from_secs(40);
-/// The writes that a member should miss while it is left out.
+/// How many writes a partitioned or paused member should miss before the fault is healed.
 const MISSED_WRITES: u64 = 50;
-/// The time that a cluster gets to serve at both ends of a cut link.
-const DETOUR: Duration = Duration::from_secs(6);
-/// About the time that a change of members needs besides its length.
-const CHANGE: Duration = Duration::from_secs(5);
+/// How long [`Fault::Link`] waits for both ends of the cut link to serve again, under a leader that reaches both.
+const CUT_LINK_RECOVERY: Duration = Duration::from_secs(6);
+/// Roughly how long a membership change needs in addition to the scheduled length of its fault.
+const MEMBERSHIP_CHANGE_TIME: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(50);
 
 pub(crate) struct Nemesis<'a> {
     run: &'a Rc<Run>,
     cluster: &'a Cluster,
+    /// False while the current group of faults needs the history to stay uncompacted.
     may_compact: Cell<bool>,
-    /// The fault that is in force holds the lock of its layer.
+    /// One lock for each [`Layer`], which the active fault of that layer holds.
     layers: [Mutex<()>; 3],
-    /// When the last fault ended.
+    /// When the last fault was healed.
     healed: Cell<Instant>,
 }
 
@@ -53,7 +52,7 @@ impl<'a> Nemesis<'a> {
     /// Injects faults until the run stops, and leaves the cluster healed.
     ///
     /// # Errors
-    /// The cluster does not recover.
+    /// Fails if the cluster does not recover.
     pub(crate) async fn run(run: &'a Rc<Run>, cluster: &'a Cluster) -> Result<()> {
         let nemesis = Self {
             run,
@@ -68,80 +67,80 @@ impl<'a> Nemesis<'a> {
 
     async fn follow_schedule(&self) -> Result<()> {
         let run = self.run;
-        // A member that is cut off is sure to have stale data.
+        // With planted serializable reads, a partition comes first: the member that it cuts off is sure to serve stale data.
         let first = run.options.plants("serializable").then_some(Fault::Partition);
         for mut group in groups(&run.options.faults, run.options.seed, first) {
-            for turn in &mut group {
-                (turn.delay, turn.length) = (self.stretch(turn.delay), self.stretch(turn.length));
+            for scheduled in &mut group {
+                (scheduled.delay, scheduled.length) = (self.scale_for_distance(scheduled.delay), self.scale_for_distance(scheduled.length));
             }
-            let calm = std::mem::take(&mut group[0].delay);
-            run.rest(calm / 2).await;
-            // Watches on a lagging member survive its snapshot only if their history is kept, and hashes need one compacted revision.
+            let healthy_time = std::mem::take(&mut group[0].delay);
+            run.sleep_unless_stopped(healthy_time / 2).await;
+            // Compaction pauses for these faults. Watches on a lagging member survive its snapshot only if their history is kept, and the hash of a damaged member is comparable only if all members have the same compacted revision.
             let needs_history =
-                |turn: &Turn| matches!(turn.fault, Fault::Snapshot | Fault::Bitflip | Fault::Truncate);
+                |scheduled: &ScheduledFault| matches!(scheduled.fault, Fault::Snapshot | Fault::Bitflip | Fault::Truncate);
             self.may_compact.set(!group.iter().any(needs_history));
-            run.hints.turn.update(|number| number + 1);
-            run.rest(calm / 2).await;
+            run.hints.fault_group.update(|number| number + 1);
+            run.sleep_unless_stopped(healthy_time / 2).await;
             let leader = self.recover().await?;
             if run.is_stopped() {
                 break;
             }
-            // In this order, a busy machine still begins a fault that is due before it heals the first.
-            let turns = group.iter().enumerate().rev();
-            let turns =
-                turns.map(|(at, turn)| self.take_turn(*turn, (at == 0).then_some(leader), group.len() == 1));
-            let injected = Vec::from_iter(try_join_all(turns).await?.into_iter().rev().flatten()).join(", ");
+            // The faults are polled in reverse order, so that even a busy machine starts a later fault that is due before it heals the first.
+            let injections = group.iter().enumerate().rev();
+            let injections =
+                injections.map(|(at, scheduled)| self.run_fault(*scheduled, (at == 0).then_some(leader), group.len() == 1));
+            let injected = Vec::from_iter(try_join_all(injections).await?.into_iter().rev().flatten()).join(", ");
             self.recover().await.with_context(|| format!("after {injected}"))?;
         }
         self.may_compact.set(true);
         Ok(())
     }
 
-    /// Injects, heals and records a fault if there is time for it, and returns its description. Only the first of a group has a `leader`.
-    async fn take_turn(
+    /// Injects, heals and records a fault, and returns its description. Returns `None` if too little of the run is left. `leader` is set only for the first fault of a group, and `is_alone` is true if the group has no other fault.
+    async fn run_fault(
         &self,
-        turn: Turn,
+        scheduled: ScheduledFault,
         mut leader: Option<usize>,
         is_alone: bool,
     ) -> Result<Option<String>> {
         let Self { run, cluster, .. } = self;
-        let (fault, name) = (turn.fault, turn.fault.name());
+        let (fault, name) = (scheduled.fault, scheduled.fault.name());
         let layer = fault.layer().expect("it has a turn");
         if leader.is_none() {
-            run.rest(turn.delay).await;
+            run.sleep_unless_stopped(scheduled.delay).await;
         }
-        let _in_force = self.layers[layer as usize].lock().await;
+        let _layer_lock = self.layers[layer as usize].lock().await;
         if leader.is_none() {
-            // A recovery that has only just begun gets some way.
-            sleep((turn.length / 5).saturating_sub(self.healed.get().elapsed())).await;
+            // If a fault has only just been healed, the recovery gets a little time to make progress before the next fault hits it.
+            sleep((scheduled.length / 5).saturating_sub(self.healed.get().elapsed())).await;
             if matches!(fault, Fault::KillLeader | Fault::PauseLeader | Fault::PartitionLeader) {
-                leader = cluster.claimant(run).await;
+                leader = cluster.claimed_leader(run).await;
             }
         }
-        // The clients need time to see what the last fault has done.
+        // The run must not end with the fault, because the clients need time to observe its effects.
         let margin = if matches!(fault, Fault::Resize | Fault::Bitflip | Fault::Truncate) {
-            CHANGE
+            MEMBERSHIP_CHANGE_TIME
         } else {
-            LIMIT / 2
+            REQUEST_TIMEOUT / 2
         };
         let begun = run.recorder.now();
-        if run.is_stopped() || begun + turn.length + margin > run.options.length {
+        if run.is_stopped() || begun + scheduled.length + margin > run.options.length {
             return Ok(None);
         }
-        let mut random = Random::new(turn.seed);
+        let mut random = Random::new(scheduled.seed);
         let mut target = String::new();
         let result = async {
             let targets = self.targets(fault, leader, is_alone, &mut random)?;
             target = Vec::from_iter(targets.iter().map(|&index| cluster.name(index))).join(" ");
             target += if targets == leader.as_slice() { " (leader)" } else { "" };
             self.print(&format!("{name} {target}"));
-            self.inject(turn, leader, &targets, random).await
+            self.inject(scheduled, leader, &targets, random).await
         }
         .await;
         match layer {
             Layer::Processes => {
-                run.hints.is_held.set(false);
-                cluster.revive()?;
+                run.hints.are_clients_paused.set(false);
+                cluster.resume_all()?;
             }
             Layer::Network => cluster.links.heal(),
             Layer::Members if cluster.regular().len() < cluster.members => {
@@ -158,7 +157,7 @@ impl<'a> Nemesis<'a> {
         Ok(Some(format!("{name} {target}")))
     }
 
-    /// Whether a fault is in force that can hold up a change of members.
+    /// Whether a process or network fault is active. Such a fault can delay a membership change.
     fn is_disturbed(&self) -> bool {
         [Layer::Processes, Layer::Network]
             .iter()
@@ -169,11 +168,12 @@ impl<'a> Nemesis<'a> {
         progress(&format!("{:5.1} s  {text}", self.run.recorder.now().as_secs_f64()));
     }
 
-    /// Lengthens a time as much as the distance has lengthened the election timeout.
-    fn stretch(&self, time: Duration) -> Duration {
+    /// Scales a duration by the factor by which `--round-trip` has lengthened the election timeout.
+    fn scale_for_distance(&self, time: Duration) -> Duration {
         time.mul_f64(self.run.options.distance.longest().div_duration_f64(HEARTBEAT).max(1.0))
     }
 
+    /// Writes a fault to the journal. An error in `result` is the reason why the fault had no effect.
     fn record(&self, fault: Fault, target: &str, begun: Duration, result: Result<()>) {
         let error = result
             .err()
@@ -186,7 +186,7 @@ impl<'a> Nemesis<'a> {
         );
     }
 
-    /// Waits until all servers answer, and returns the leader. A server that has exited is started again, twice at most.
+    /// Waits until all servers respond, and returns the leader. A server that has exited is restarted, at most twice.
     async fn recover(&self) -> Result<usize> {
         let deadline = Instant::now() + RECOVERY;
         let mut restarts = 0;
@@ -198,7 +198,7 @@ impl<'a> Nemesis<'a> {
                     "a server of the test cluster keeps exiting after each restart; see the server logs in \
                      the --out directory"
                 );
-                self.cluster.revive()?;
+                self.cluster.resume_all()?;
             }
             if !self.run.probe().await.contains(&false)
                 && let Some(leader) = self.cluster.leader(self.run).await
@@ -215,10 +215,10 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Returns when the fault is to be healed, or with the reason why it had no effect.
+    /// Injects a fault, and returns when it is time to heal it. An error is the reason why the fault had no effect.
     async fn inject(
         &self,
-        turn: Turn,
+        scheduled: ScheduledFault,
         leader: Option<usize>,
         targets: &[usize],
         mut random: Random,
@@ -231,51 +231,51 @@ impl<'a> Nemesis<'a> {
             pairs.into_iter().for_each(|(one, other)| links.set_both(one, other, Link::Stalled))
         };
         let obstructions = links.obstructions();
-        match turn.fault {
+        match scheduled.fault {
             Fault::Kill | Fault::KillLeader | Fault::KillAll => {
                 cluster.kill(run, targets)?;
-                sleep(turn.length / 3).await;
+                sleep(scheduled.length / 3).await;
                 return Ok(());
             }
             Fault::KillDefrag => {
                 // The first defragmentation shows how long the second will take.
                 let begun = Instant::now();
-                self.ask(target, DefragmentRequest {}).await?;
+                self.call(target, DefragmentRequest {}).await?;
                 let delay = begun.elapsed() * (20 + random.below(70)) / 100;
-                sleep(turn.length / 10).await;
-                let _ = timeout(delay, self.ask(target, DefragmentRequest {})).await;
+                sleep(scheduled.length / 10).await;
+                let _ = timeout(delay, self.call(target, DefragmentRequest {})).await;
                 return cluster.kill(run, targets);
             }
             Fault::KillCompact => {
-                // Without later writes, the member must recover its revision although no key has it.
-                run.hints.is_held.set(true);
-                let written = revision(self.ask(target, put(&run.key("last"), "")).await?.header);
+                // The clients pause, so that the last write is a deletion that is compacted away. The restarted member must then recover its revision although no key has that revision.
+                run.hints.are_clients_paused.set(true);
+                let written = revision(self.call(target, put(&run.key("last"), "")).await?.header);
                 self.compact(target, written, true).await?;
                 sleep(POLL).await;
-                let last = revision(self.ask(target, delete(&run.key("last"))).await?.header);
+                let last = revision(self.call(target, delete(&run.key("last"))).await?.header);
                 workloads::record_revision(run).await;
-                // The response comes before the work, which is short since little is left.
+                // A compaction that is not physical responds before it removes anything. Little is left to remove, so the kill must follow soon.
                 self.compact(target, last, false).await?;
                 sleep(Duration::from_millis(random.below(100))).await;
                 return cluster.kill(run, targets);
             }
             Fault::Pause | Fault::PauseLeader | Fault::PauseAll => {
                 cluster.signal(targets, Signal::STOP)?;
-                self.hold(turn).await;
+                self.hold(scheduled).await;
                 return Ok(());
             }
-            Fault::Snapshot => return self.leave_behind(target, leader?).await,
+            Fault::Snapshot => return self.force_snapshot(target, leader?).await,
             Fault::Compact | Fault::Overlap => unreachable!("it has no turn"),
-            Fault::Defrag => return self.ask(target, DefragmentRequest {}).await.map(drop),
+            Fault::Defrag => return self.call(target, DefragmentRequest {}).await.map(drop),
             Fault::Transfer => {
                 return self
-                    .ask(leader?, MoveLeaderRequest { target_id: cluster.id(target) })
+                    .call(leader?, MoveLeaderRequest { target_id: cluster.id(target) })
                     .await
                     .map(drop);
             }
             Fault::Replace => return self.replace(targets).await,
-            Fault::Resize => return self.resize(turn, targets).await,
-            Fault::Bitflip | Fault::Truncate => return self.damage(turn, targets, random).await,
+            Fault::Resize => return self.resize(scheduled, targets).await,
+            Fault::Bitflip | Fault::Truncate => return self.damage(scheduled, targets, random).await,
             Fault::Partition | Fault::PartitionLeader | Fault::Split => {
                 cut(targets::between(targets, &others))
             }
@@ -286,9 +286,9 @@ impl<'a> Nemesis<'a> {
             }
             Fault::Link => {
                 links.set_both(target, targets[1], Link::Stalled);
-                let left = run.options.length.saturating_sub(run.recorder.now() + turn.length + LIMIT / 2);
+                let left = run.options.length.saturating_sub(run.recorder.now() + scheduled.length + REQUEST_TIMEOUT / 2);
                 // etcd does not recover while the link is cut, and that is no violation.
-                let _ = timeout(self.stretch(DETOUR).min(left), async {
+                let _ = timeout(self.scale_for_distance(CUT_LINK_RECOVERY).min(left), async {
                     while run.probe().await.contains(&false) {
                         sleep(POLL).await;
                     }
@@ -304,25 +304,24 @@ impl<'a> Nemesis<'a> {
                 links.set_around(target, cluster.size(), Link::Slow(delay));
             }
         }
-        self.hold(turn).await;
+        self.hold(scheduled).await;
         ensure!(links.obstructions() > obstructions, "no peer traffic used the affected connections");
         Ok(())
     }
 
-    /// Lets a fault last. A member that is left out has stale data only once the others have written without it, which
-    /// takes longer on a busy machine.
-    async fn hold(&self, turn: Turn) {
+    /// Keeps a fault active for its length. If the fault isolates a member, also waits until that member has missed [`MISSED_WRITES`] writes and so has stale data, which takes longer on a busy machine.
+    async fn hold(&self, scheduled: ScheduledFault) {
         let writes = &self.run.hints.writes;
         let goal = writes.get() + MISSED_WRITES;
-        sleep(turn.length).await;
-        let leaves_one_out = matches!(
-            turn.fault,
+        sleep(scheduled.length).await;
+        let isolates_member = matches!(
+            scheduled.fault,
             Fault::Partition | Fault::PartitionLeader | Fault::PauseLeader | Fault::Split
         );
-        if leaves_one_out && self.cluster.members >= 3 {
+        if isolates_member && self.cluster.members >= 3 {
             let deadline =
-                (self.run.recorder.now() + 2 * self.run.limit()).min(self.run.options.length - LIMIT / 2);
-            // Beside another fault, the others may have no quorum.
+                (self.run.recorder.now() + 2 * self.run.request_timeout()).min(self.run.options.length - REQUEST_TIMEOUT / 2);
+            // While a second fault is active, the other members may have no quorum, so waiting for writes is pointless.
             let is_alone = || self.layers.iter().filter(|layer| layer.try_lock().is_err()).count() == 1;
             while writes.get() < goal && is_alone() && self.run.recorder.now() < deadline {
                 sleep(POLL).await;
@@ -330,38 +329,39 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    async fn ask<Q: UnaryRequest>(&self, index: usize, request: Q) -> Result<Q::Response> {
+    /// Sends a request to the server `index`, with twice the clients' timeout.
+    async fn call<Q: UnaryRequest>(&self, index: usize, request: Q) -> Result<Q::Response> {
         let result =
-            async { self.run.connect(index).await?.ask_within(request, 2 * self.run.limit()).await }.await;
+            async { self.run.connect(index).await?.call_within(request, 2 * self.run.request_timeout()).await }.await;
         result.map_err(|error| anyhow!("{error}"))
     }
 
-    /// Cuts off a follower, and fills the log until the leader has dropped the entries that the follower needs.
-    async fn leave_behind(&self, follower: usize, leader: usize) -> Result<()> {
+    /// Cuts off a follower, and grows the Raft log until the leader has dropped the entries that the follower needs.
+    async fn force_snapshot(&self, follower: usize, leader: usize) -> Result<()> {
         self.cluster.links.set_around(follower, self.cluster.size(), Link::Refused);
         let applied =
-            async || self.ask(leader, StatusRequest {}).await.map(|status| status.raft_applied_index);
-        // A leader may keep entries for a follower until it has been silent for a while.
-        sleep(self.stretch(LIMIT * 3 / 4)).await;
-        let goal = applied().await?.saturating_add(self.cluster.log_length(leader));
-        let deadline = Instant::now() + LONG_LIMIT;
-        let nothing = delete(&self.run.key("nothing"));
+            async || self.call(leader, StatusRequest {}).await.map(|status| status.raft_applied_index);
+        // A leader may keep entries for a follower until that follower has been unreachable for a while.
+        sleep(self.scale_for_distance(REQUEST_TIMEOUT * 3 / 4)).await;
+        let goal = applied().await?.saturating_add(self.cluster.entries_until_compaction(leader));
+        let deadline = Instant::now() + LONG_TIMEOUT;
+        let no_op_write = delete(&self.run.key("nothing"));
         while applied().await? < goal {
             ensure!(
                 Instant::now() < deadline && !self.run.is_stopped(),
                 "the leader's Raft log grew too slowly to force a snapshot transfer"
             );
-            join_all((0..100).map(|_| self.ask(leader, nothing.clone()))).await;
+            join_all((0..100).map(|_| self.call(leader, no_op_write.clone()))).await;
         }
         Ok(())
     }
 
-    /// Compacts about once a second: at a deletion, or shortly before the current revision.
+    /// Compacts about once a second until the run stops: at the revision of a deletion, or shortly before the current revision.
     async fn keep_compacting(&self) -> Result<()> {
         let Self { run, cluster, .. } = self;
         let mut random = Random::new(run.options.seed).fork();
         loop {
-            run.rest(Duration::from_millis(500 + random.below(1_000))).await;
+            run.sleep_unless_stopped(Duration::from_millis(500 + random.below(1_000))).await;
             if run.is_stopped() {
                 return Ok(());
             }
@@ -371,7 +371,7 @@ impl<'a> Nemesis<'a> {
             if !run.options.faults.contains(&Fault::Compact) {
                 continue;
             }
-            let Ok(status) = self.ask(index, StatusRequest {}).await else { continue };
+            let Ok(status) = self.call(index, StatusRequest {}).await else { continue };
             let at = if at_deletion { run.hints.deleted.get() } else { revision(status.header) - distance };
             if self.may_compact.get() && at > run.hints.compacted.get() {
                 let begun = run.recorder.now();
@@ -386,7 +386,7 @@ impl<'a> Nemesis<'a> {
     }
 
     async fn compact(&self, index: usize, revision: i64, physical: bool) -> Result<()> {
-        self.ask(index, CompactionRequest { revision, physical }).await?;
+        self.call(index, CompactionRequest { revision, physical }).await?;
         self.run.hints.compacted.update(|known| known.max(revision));
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The command line.
+//! The flags of `cairn check linearizability`, and their validation.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -58,34 +58,33 @@ pub static FLAGS: [Flag; 16] = [
         "serializable",
         "use serializable reads, which can be stale, to show that the check finds violations",
     ),
-    // `scripts/test/histories` describes these three.
+    // These three flags are for Cairn's own tests. The first two are in `PLANTED`, and `--replicas` sends the clients to replicas.
     switch("unguarded", "").hidden(),
     switch("from-now", "").hidden(),
     switch("replicas", "").hidden(),
     flag(crate::child::FLAG, Kind::Uint, "0", "").hidden(),
 ];
 
-/// The flags that describe servers of the run's own.
-const OWN_CLUSTER: [&str; 5] = ["members", "server", "round-trip", "faults", "replicas"];
+/// The flags that configure the cluster which the command starts. They have no effect with `--endpoints`.
+const LOCAL_CLUSTER_FLAGS: [&str; 5] = ["members", "server", "round-trip", "faults", "replicas"];
 
-/// Server flags that would turn the faults against real data.
-const PLACES: [&str; 4] = ["data-dir", "wal-dir", "config-file", "initial-cluster"];
+/// Server flags that are refused, because they could point a test server, and so the faults, at real data or real peers.
+const FORBIDDEN_SERVER_FLAGS: [&str; 4] = ["data-dir", "wal-dir", "config-file", "initial-cluster"];
 
-/// The mistakes that clients can make on purpose: reads ask no leader, holders of a lock write without comparing their
-/// token, and watchers do not say what they have seen.
+/// The flags that make the clients commit a mistake on purpose, to show that the check finds it. With `serializable`, reads bypass the leader. With `unguarded`, the holder of a lock writes without comparing its fencing token. With `from-now`, a watcher resumes at the current revision instead of after its last event.
 const PLANTED: [&str; 3] = ["serializable", "unguarded", "from-now"];
 
-/// With its election timeout of 5 s, a cluster still recovers within the time that the nemesis allows.
+/// The limit of `--round-trip`. It gives an election timeout of 5 s, with which a cluster still recovers within the time that the nemesis allows.
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(500);
 
-/// What to record or judge.
+/// The validated command line: what to record or check.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// True with `--history`.
+    /// True with `--history`, which checks a recorded run and starts no new one.
     pub is_recorded: bool,
-    /// True with `--endpoints`. The variable alone does not mean that the user wants this load on that cluster.
+    /// True with `--endpoints`, which tests the user's cluster. `ETCDCTL_ENDPOINTS` alone does not count, since it does not show that the user wants this load on that cluster.
     pub is_external: bool,
-    /// The ID that the endpoints must have.
+    /// The cluster ID that the endpoints must report, from `--cluster`.
     pub(crate) cluster_id: Option<u64>,
     pub(crate) directory: PathBuf,
     pub(crate) workloads: Option<Vec<Workload>>,
@@ -97,8 +96,8 @@ pub struct Options {
     pub(crate) servers: Vec<PathBuf>,
     pub(crate) server_flags: Vec<String>,
     pub(crate) faults: Vec<Fault>,
-    /// Whether the user has listed them.
-    pub(crate) names_faults: bool,
+    /// Whether the user has named the faults in `--faults`, as opposed to getting all of them.
+    pub(crate) has_explicit_faults: bool,
     pub(crate) seed: u64,
     pub(crate) rate: u32,
     pub(crate) prefix: String,
@@ -108,10 +107,10 @@ pub struct Options {
 }
 
 impl Options {
-    /// Checks a parsed command line.
+    /// Validates a parsed command line. `server_flags` are the arguments after `--`.
     ///
     /// # Errors
-    /// A value is invalid, or a flag would have no effect.
+    /// Fails if a value is invalid, or if a flag would have no effect.
     pub fn read(flags: &Flags, server_flags: &[String]) -> Result<Self> {
         check_combination(flags, server_flags)?;
         let is_external = flags.is_given("endpoints");
@@ -137,7 +136,7 @@ impl Options {
             cluster_id: cluster_id.transpose().context("--cluster needs a hexadecimal ID")?,
             directory: if directory.is_empty() { format!("linearizability-{id:08x}") } else { directory }
                 .into(),
-            workloads: choose(flags, "workloads", &Workload::ALL.map(|one| (one, one.name())))?,
+            workloads: choose(flags, "workloads", &Workload::ALL.map(|workload| (workload, workload.name())))?,
             length: Duration::from_secs(number("seconds", 1..=86_400)?),
             members,
             distance: Distance { round_trips: round_trips(flags, members)?, bits_per_second: None },
@@ -145,7 +144,7 @@ impl Options {
             servers,
             server_flags: server_flags.to_vec(),
             faults: faults(flags, members)?,
-            names_faults: flags.is_given("faults") && flags.text("faults") != "all",
+            has_explicit_faults: flags.is_given("faults") && flags.text("faults") != "all",
             seed,
             rate: match (flags.is_given("rate"), is_external) {
                 (true, _) => number("rate", 50..=10_000)? as u32,
@@ -162,11 +161,13 @@ impl Options {
         self.workloads.as_deref().unwrap_or(&Workload::ALL)
     }
 
+    /// Whether the clients are to make this mistake, which is one of [`PLANTED`].
     pub(crate) fn plants(&self, mistake: &str) -> bool {
         self.planted.contains(&mistake)
     }
 }
 
+/// Refuses flags that are empty, unsafe, or without effect in the chosen mode.
 fn check_combination(flags: &Flags, server_flags: &[String]) -> Result<()> {
     for name in flags.known().iter().map(|flag| flag.name).filter(|name| flags.is_given(name)) {
         let is_own = FLAGS.iter().any(|own| own.name == name);
@@ -181,7 +182,7 @@ fn check_combination(flags: &Flags, server_flags: &[String]) -> Result<()> {
         } else if flags.is_given("endpoints") {
             let chooses_no_faults = name == "faults" && flags.text(name) == "none";
             ensure!(
-                !OWN_CLUSTER.contains(&name) || chooses_no_faults,
+                !LOCAL_CLUSTER_FLAGS.contains(&name) || chooses_no_faults,
                 "--{name} has no effect with --endpoints, where you run the servers and inject the faults; \
                  remove one of the two flags"
             );
@@ -192,7 +193,7 @@ fn check_combination(flags: &Flags, server_flags: &[String]) -> Result<()> {
     for word in server_flags.iter().filter(|word| word.starts_with('-')) {
         let name = word.trim_start_matches('-').split('=').next().unwrap_or_default();
         ensure!(
-            !PLACES.contains(&name),
+            !FORBIDDEN_SERVER_FLAGS.contains(&name),
             "--{name} cannot be passed to the servers, since the test chooses their files and peers; remove \
              that flag"
         );
@@ -211,7 +212,7 @@ fn check_combination(flags: &Flags, server_flags: &[String]) -> Result<()> {
     }
 }
 
-/// The items that a flag names, in the order of `all`.
+/// The items that a flag names, in the order of `all`. Returns `None` if the flag is absent or has the value `all`.
 fn choose<T: Copy>(flags: &Flags, flag: &str, all: &[(T, &str)]) -> Result<Option<Vec<T>>> {
     if !flags.is_given(flag) || flags.text(flag) == "all" {
         return Ok(None);
@@ -268,6 +269,7 @@ fn faults(flags: &Flags, members: usize) -> Result<Vec<Fault>> {
     Ok(faults)
 }
 
+/// Builds the command line that repeats this run. It omits the endpoints and the credentials.
 fn command(flags: &Flags, seed: u64, server_flags: &[String]) -> String {
     let mut words = vec!["cairn check linearizability".to_owned()];
     words.push(if flags.is_given("endpoints") {
@@ -336,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn the_prefix_is_a_folder() {
+    fn a_trailing_slash_in_the_prefix_is_optional() {
         for line in ["--prefix /a", "--prefix /a/"] {
             assert_eq!(read(line).unwrap().prefix.rsplitn(3, '/').last(), Some("/a"));
         }

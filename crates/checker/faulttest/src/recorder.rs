@@ -1,4 +1,4 @@
-//! Writes the files of a run. Lines are appended every second, so memory does not grow and a killed run leaves a prefix.
+//! Writes the histories and the journal of a run, as lines of EDN. Buffered lines are appended every second, so memory does not grow, and a killed run leaves all but its last lines.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -14,8 +14,9 @@ use history_checker::{JOURNAL, Workload};
 pub(crate) struct Recorder {
     directory: PathBuf,
     begun: Cell<Instant>,
-    /// The number of lines of each file, and those that are not written yet.
+    /// For each file name, the number of lines so far, and the text that is not flushed yet.
     files: RefCell<HashMap<String, (u64, String)>>,
+    /// The number of operations that have succeeded, for the progress messages.
     pub(crate) successes: Cell<u64>,
 }
 
@@ -29,7 +30,7 @@ impl Recorder {
         }
     }
 
-    /// Sets the time to zero, before the first line.
+    /// Resets the run's clock to zero. It is called before the first line is added.
     pub(crate) fn start(&self) {
         self.begun.set(Instant::now());
     }
@@ -38,7 +39,7 @@ impl Recorder {
         self.begun.get().elapsed()
     }
 
-    /// Adds a line. `rest` has the entries of its map that follow `:type`.
+    /// Buffers a line for `file`. The line is an EDN map: `kind` is its `:type`, and `rest` has the entries that follow.
     pub(crate) fn add(&self, file: &str, kind: &str, rest: &str) {
         let mut files = self.files.borrow_mut();
         let (index, text) = files.entry(file.to_owned()).or_default();
@@ -47,20 +48,22 @@ impl Recorder {
         self.successes.update(|count| count + u64::from(kind == "ok"));
     }
 
+    /// Adds an event to the journal. `function` and `value` are the `:f` and `:value` of its line.
     pub(crate) fn journal(&self, function: &str, value: &str) {
         self.add(JOURNAL, "info", &format!(":process :nemesis, :f :{function}, :value {value}"));
     }
 
-    /// Records why the run cannot pass.
-    pub(crate) fn doubt(&self, reason: &str) {
+    /// Records a reason why the run cannot pass. Unless the check finds a violation, the run then has no verdict.
+    pub(crate) fn mark_undecided(&self, reason: &str) {
         self.journal("doubt", &string(reason));
     }
 
+    /// Records a remark for the summary, which does not affect the verdict.
     pub(crate) fn note(&self, sentence: &str) {
         self.journal("note", &string(sentence));
     }
 
-    pub(crate) fn has(&self, file: &str) -> bool {
+    pub(crate) fn has_file(&self, file: &str) -> bool {
         self.files.borrow().contains_key(file)
     }
 
@@ -74,12 +77,12 @@ impl Recorder {
         Ok(())
     }
 
-    /// Writes the last line, by which the judge knows that nothing is missing.
+    /// Writes the journal's last line, with the number of lines of each workload. The checker uses it to detect missing lines.
     pub(crate) fn finish(&self) -> Result<()> {
         let counts = Workload::ALL.map(Workload::name).map(|workload| {
             let files = self.files.borrow();
-            let own = files.iter().filter(|(name, _)| Path::new(name).starts_with(workload));
-            format!(":{workload} {}", own.map(|(_, (lines, _))| lines).sum::<u64>())
+            let workload_files = files.iter().filter(|(name, _)| Path::new(name).starts_with(workload));
+            format!(":{workload} {}", workload_files.map(|(_, (lines, _))| lines).sum::<u64>())
         });
         self.journal("end", &format!("{{{}}}", counts.join(", ")));
         self.flush()

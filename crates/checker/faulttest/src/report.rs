@@ -1,14 +1,15 @@
-//! `report.html`: one file without scripts or links to other hosts.
+//! Renders the result of a run as `report.html`, a single file without scripts or links to other hosts.
 
 mod charts;
 
-use history_checker::{Finding, Injection, Judgment, seconds};
+use history_checker::{Finding, Injection, CheckedRun, seconds};
 
 use crate::schedule::Fault;
-use crate::summary::{counted, facts, headline, latencies, overlaps, word};
+use crate::summary::{counted, facts, headline, latencies, overlaps, verdict_label};
 
 const STYLE: &str = include_str!("report/style.css");
 
+/// The kinds of faults that this command cannot inject, which every report lists.
 const NEVER_INJECTED: [&str; 4] = [
     "Loss of unsynced writes, as in a power failure. After SIGKILL, the kernel still writes them.",
     "Clock faults: jumps, drift, and skew between members.",
@@ -16,28 +17,28 @@ const NEVER_INJECTED: [&str; 4] = [
     "Faults between clients and members, and corrupted messages.",
 ];
 
-pub(crate) fn html(judgment: &Judgment) -> String {
-    let Judgment { journal, findings, doubts, .. } = judgment;
-    let headline = headline(judgment);
+pub(crate) fn html(checked_run: &CheckedRun) -> String {
+    let CheckedRun { journal, findings, undecided_reasons, .. } = checked_run;
+    let headline = headline(checked_run);
     let mut page = format!(
         "<!doctype html>\n<html lang=en><meta charset=utf-8>\
          <meta name=viewport content='width=device-width, initial-scale=1'><link rel=icon href='data:,'>\
          <title>{headline}</title><style>{STYLE}</style>\n<main><h1 class={}>{headline}</h1>\
          <p><b>{}</b> for {:.0} s. {}<p><code>{}</code>{}",
-        word(judgment.verdict).to_lowercase(),
+        verdict_label(checked_run.verdict).to_lowercase(),
         escape(&journal.subject),
         seconds(journal.stopped),
-        escape(&facts(judgment).join(" ")),
+        escape(&facts(checked_run).join(" ")),
         escape(&journal.command),
-        if findings.is_empty() { bullets(doubts) } else { String::new() },
+        if findings.is_empty() { bullets(undecided_reasons) } else { String::new() },
     );
-    page += &charts::draw(judgment);
+    page += &charts::draw(checked_run);
     if !findings.is_empty() {
         page += "<h2>Violations</h2><p class=dim>The first violation of each kind is shown. Each bar spans a \
              request and its response, and the red operation contradicts the others. Once members have \
              diverged, later violations may be mere consequences.";
         page.extend(findings.iter().map(violation));
-        page.extend(doubts.first().map(|_| format!("<h2>Left undecided</h2>{}", bullets(doubts))));
+        page.extend(undecided_reasons.first().map(|_| format!("<h2>Left undecided</h2>{}", bullets(undecided_reasons))));
     }
     for exit in &journal.exits {
         let [node, status, log] = [&exit.node, &exit.status, &exit.log].map(|text| escape(text));
@@ -47,34 +48,35 @@ pub(crate) fn html(judgment: &Judgment) -> String {
             seconds(exit.time)
         );
     }
-    page + &members(judgment)
-        + &faults(judgment)
-        + &workloads(judgment)
-        + &omissions(judgment)
+    page + &members(checked_run)
+        + &faults(checked_run)
+        + &workloads(checked_run)
+        + &omissions(checked_run)
         + "</main></html>\n"
 }
 
+/// Renders one violation, with a time bar for each operation that proves it.
 fn violation(finding: &Finding) -> String {
     let Finding { rule, witnesses, .. } = finding;
-    // Only the order of the times matters, and a watch can last a thousand times as long as a write.
+    // Bars are placed by the rank of their times, not to scale. Only the order matters, and a watch can last a thousand times as long as a write.
     let mut times: Vec<u64> =
-        witnesses.iter().flat_map(|one| [one.begun, one.ended.unwrap_or(u64::MAX)]).collect();
+        witnesses.iter().flat_map(|witness| [witness.begun, witness.ended.unwrap_or(u64::MAX)]).collect();
     times.sort_unstable();
-    let place = |time| 100 * times.partition_point(|other| *other < time) / (times.len() - 1);
-    let rows = witnesses.iter().map(|one| {
-        let left = place(one.begun);
-        let width = one.ended.map_or(100, place) - left;
-        let end = one.ended.map_or_else(|| "no response".to_owned(), |time| format!("{:.4}", seconds(time)));
+    let percent_from_left = |time| 100 * times.partition_point(|other| *other < time) / (times.len() - 1);
+    let rows = witnesses.iter().map(|witness| {
+        let left = percent_from_left(witness.begun);
+        let width = witness.ended.map_or(100, percent_from_left) - left;
+        let end = witness.ended.map_or_else(|| "no response".to_owned(), |time| format!("{:.4}", seconds(time)));
         format!(
             "<div class=operation><div><code>{}</code><br><small>client {} on {}, line {}</small></div>\
              <div><div class='bar{}' style='margin-left:{left}%;width:{width}%'></div>\
              <small style='margin-left:min({left}%,100% - 11em)'>{:.4} – {end}</small></div></div>",
-            escape(&one.label),
-            one.process,
-            escape(&one.node),
-            one.line,
-            if one.is_culprit { " culprit" } else { "" },
-            seconds(one.begun),
+            escape(&witness.label),
+            witness.process,
+            escape(&witness.node),
+            witness.line,
+            if witness.is_culprit { " culprit" } else { "" },
+            seconds(witness.begun),
         )
     });
     format!(
@@ -87,10 +89,11 @@ fn violation(finding: &Finding) -> String {
     )
 }
 
-fn members(judgment: &Judgment) -> String {
-    let without_reads = judgment.traffic.without_reads();
+/// Renders the table of latencies by member.
+fn members(checked_run: &CheckedRun) -> String {
+    let without_reads = checked_run.traffic.without_reads();
     let mut table = String::new();
-    for (index, row) in latencies(judgment).iter().enumerate() {
+    for (index, row) in latencies(checked_run).iter().enumerate() {
         table += if without_reads.contains(&row[0].as_str()) { "<tr class=undecided>" } else { "<tr>" };
         let tag = if index == 0 { "<th>" } else { "<td>" };
         table.extend(row.iter().map(|cell| format!("{tag}{}", escape(cell))));
@@ -103,8 +106,9 @@ fn members(judgment: &Judgment) -> String {
     )
 }
 
-fn faults(judgment: &Judgment) -> String {
-    let Judgment { journal, traffic, .. } = judgment;
+/// Renders the table with the longest outage for each kind of fault.
+fn faults(checked_run: &CheckedRun) -> String {
+    let CheckedRun { journal, traffic, .. } = checked_run;
     if journal.effective().next().is_none() {
         return String::new();
     }
@@ -116,7 +120,7 @@ fn faults(judgment: &Judgment) -> String {
         if is_scheduled(&fault) {
             return Some(traffic.longest_outage(fault.begun, until, until));
         }
-        // A compaction is not to blame for the outage of a fault beside it.
+        // This fault is a compaction. Its outage counts only if no scheduled fault, which would be the likelier cause, was active then or in the second before.
         let is_alone = scheduled[..next]
             .iter()
             .rev()
@@ -125,11 +129,11 @@ fn faults(judgment: &Judgment) -> String {
         is_alone.then(|| traffic.longest_outage(fault.begun, fault.ended, until))
     };
     let rows = journal.faults.iter().filter_map(|name| {
-        let own: Vec<_> = journal.effective().filter(|fault| fault.name == *name).collect();
-        let longest = own.iter().filter_map(|fault| outage(fault)).max();
+        let injections: Vec<_> = journal.effective().filter(|fault| fault.name == *name).collect();
+        let longest = injections.iter().filter_map(|fault| outage(fault)).max();
         let longest = longest.map_or_else(|| "–".to_owned(), |time| format!("{:.2} s", seconds(time)));
         let key = format!("<i class={}></i>{}", charts::family(name), escape(name));
-        (!own.is_empty()).then(|| format!("<tr><td>{key}<td>{}<td>{longest}", own.len()))
+        (!injections.is_empty()).then(|| format!("<tr><td>{key}<td>{}<td>{longest}", injections.len()))
     });
     format!(
         "\n<h2>Unavailability</h2><p class=dim>The longest time in which no member acknowledged a write, \
@@ -140,11 +144,11 @@ fn faults(judgment: &Judgment) -> String {
     )
 }
 
-fn workloads(judgment: &Judgment) -> String {
-    let rows = judgment.workloads.iter().map(|(workload, verdict, tally)| {
+fn workloads(checked_run: &CheckedRun) -> String {
+    let rows = checked_run.workloads.iter().map(|(workload, verdict, tally)| {
         let counts = [tally.writes, tally.reads, tally.events, tally.failed, tally.unknown]
             .map(|count| format!("<td>{count}"));
-        let verdict = word(*verdict).to_lowercase();
+        let verdict = verdict_label(*verdict).to_lowercase();
         format!("<tr><td>{}<td class={verdict}>{verdict}{}", workload.name(), counts.concat())
     });
     format!(
@@ -156,8 +160,9 @@ fn workloads(judgment: &Judgment) -> String {
     )
 }
 
-fn omissions(judgment: &Judgment) -> String {
-    let journal = &judgment.journal;
+/// Renders the list of faults that this run did not inject.
+fn omissions(checked_run: &CheckedRun) -> String {
+    let journal = &checked_run.journal;
     let mut items = Vec::from(NEVER_INJECTED.map(str::to_owned));
     let mut left_out = Vec::new();
     for (_, name) in
@@ -192,7 +197,7 @@ fn bullets(items: &[String]) -> String {
     format!("<ul>{}</ul>", items.iter().map(|item| format!("<li>{}", escape(item))).collect::<String>())
 }
 
-/// For text between tags. Nothing from a history is put into an attribute.
+/// Escapes text for use between HTML tags. Quotes need no escaping, because nothing from a history is put into an attribute.
 fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;")
 }

@@ -1,4 +1,4 @@
-//! Builds requests, and reads responses.
+//! Helpers that build etcd's key-value requests and extract fields from the responses.
 
 use api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use api::etcdserverpb::request_op::Request;
@@ -13,17 +13,17 @@ pub(crate) fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// The end of the range of a prefix that ends with a slash.
-pub(crate) fn end_of(folder: &str) -> Bytes {
-    format!("{}0", folder.strip_suffix('/').expect("a folder ends with a slash")).into()
+/// The `range_end` that selects all keys with this prefix, which must end with a slash. `0` is the byte after `/`.
+pub(crate) fn prefix_end(prefix: &str) -> Bytes {
+    format!("{}0", prefix.strip_suffix('/').expect("a folder ends with a slash")).into()
 }
 
 pub(crate) fn get(key: &str) -> RangeRequest {
     RangeRequest { key: bytes(key), ..RangeRequest::default() }
 }
 
-pub(crate) fn list(folder: &str) -> RangeRequest {
-    RangeRequest { range_end: end_of(folder), ..get(folder) }
+pub(crate) fn list(prefix: &str) -> RangeRequest {
+    RangeRequest { range_end: prefix_end(prefix), ..get(prefix) }
 }
 
 pub(crate) fn put(key: &str, value: &str) -> PutRequest {
@@ -34,6 +34,7 @@ pub(crate) fn delete(key: &str) -> DeleteRangeRequest {
     DeleteRangeRequest { key: bytes(key), ..DeleteRangeRequest::default() }
 }
 
+/// A transaction's condition that a property of `key` equals `value`.
 pub(crate) fn equals(key: &[u8], value: TargetUnion) -> Compare {
     let target = match value {
         TargetUnion::Version(_) => CompareTarget::Version,
@@ -51,13 +52,13 @@ pub(crate) fn equals(key: &[u8], value: TargetUnion) -> Compare {
 }
 
 pub(crate) fn txn(compare: Vec<Compare>, success: Vec<Request>, failure: Vec<Request>) -> TxnRequest {
-    let wrap = |all: Vec<Request>| all.into_iter().map(|one| RequestOp { request: Some(one) }).collect();
+    let wrap = |all: Vec<Request>| all.into_iter().map(|operation| RequestOp { request: Some(operation) }).collect();
     TxnRequest { compare, success: wrap(success), failure: wrap(failure) }
 }
 
 /// The keys that a transaction has read.
 pub(crate) fn found(response: TxnResponse) -> Vec<KeyValue> {
-    let ranges = response.responses.into_iter().map(|one| match one.response {
+    let ranges = response.responses.into_iter().map(|operation| match operation.response {
         Some(Response::ResponseRange(range)) => range.kvs,
         _ => Vec::new(),
     });
@@ -68,7 +69,7 @@ pub(crate) fn revision(header: Option<ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-/// The number in a value. Anything else becomes -1, which no client writes, so that the judge reports it.
+/// Parses the number at the start of a value, up to the first space. Anything else becomes -1, which no client writes, so that the checker reports it.
 pub(crate) fn number(text: &[u8]) -> i64 {
     let digits = text.split(|byte| *byte == b' ').next().unwrap_or_default();
     str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok()).unwrap_or(-1)

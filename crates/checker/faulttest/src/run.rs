@@ -1,4 +1,4 @@
-//! What the clients and the nemesis of a run share.
+//! The state that the clients and the nemesis of a run share: the options, the recorder, and a connection to each server.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -17,10 +17,11 @@ use crate::Options;
 use crate::recorder::Recorder;
 use crate::requests::{get, revision};
 
-/// [`Run::limit`] on loopback.
-pub(crate) const LIMIT: Duration = Duration::from_secs(2);
-/// The limit of requests that may read a whole store.
-pub(crate) const LONG_LIMIT: Duration = Duration::from_secs(15);
+/// The timeout of a request when the members have no simulated distance. See [`Run::request_timeout`].
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout of requests that may read a whole database, and of loops that retry a request.
+pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(15);
+/// The errors after which a client must log in again.
 const NEEDS_LOGIN: [api::Error; 3] =
     [api::Error::InvalidAuthToken, api::Error::AuthOldRevision, api::Error::UserEmpty];
 const POLL: Duration = Duration::from_millis(25);
@@ -37,7 +38,7 @@ pub(crate) struct Run {
     is_stopped: Cell<bool>,
 }
 
-/// What steers the clients towards hard cases. The verdict depends on none of it.
+/// Observations that steer the clients and the nemesis towards hard cases. The verdict depends on none of them.
 #[derive(Default)]
 pub(crate) struct Hints {
     /// The highest revision of a response.
@@ -48,12 +49,12 @@ pub(crate) struct Hints {
     pub(crate) compacted: Cell<i64>,
     /// The number of successful operations that wrote a value.
     pub(crate) writes: Cell<u64>,
-    /// Grows shortly before each fault.
-    pub(crate) turn: Cell<u64>,
-    /// The members that are out of the cluster. Their clients use the next one.
+    /// A counter that is incremented shortly before each group of faults.
+    pub(crate) fault_group: Cell<u64>,
+    /// The members that are currently retired or joining. Their clients use the next member instead.
     pub(crate) absent: RefCell<Vec<usize>>,
-    /// While this is set, clients begin no operation.
-    pub(crate) is_held: Cell<bool>,
+    /// While this is true, the clients start no new operation.
+    pub(crate) are_clients_paused: Cell<bool>,
 }
 
 impl Run {
@@ -70,14 +71,14 @@ impl Run {
         })
     }
 
-    /// The endpoints that clients use.
-    pub(crate) fn served(&self) -> Range<usize> {
+    /// The indexes of the endpoints that the clients use: the replicas if there are any, and otherwise the members.
+    pub(crate) fn client_endpoints(&self) -> Range<usize> {
         (if self.options.has_replicas { self.options.members } else { 0 })..self.names.len()
     }
 
-    /// After this time the outcome of a request counts as unknown. A follower needs two round trips, and may first wait for two.
-    pub(crate) fn limit(&self) -> Duration {
-        LIMIT + 4 * self.options.distance.longest()
+    /// The time after which the outcome of a request counts as unknown. It allows for four round trips between members: a request at a follower needs two, and may first wait for two of an earlier request.
+    pub(crate) fn request_timeout(&self) -> Duration {
+        REQUEST_TIMEOUT + 4 * self.options.distance.longest()
     }
 
     /// Whether each endpoint completes a linearizable read.
@@ -100,7 +101,7 @@ impl Run {
     }
 
     /// Sleeps, but not beyond the end of the run.
-    pub(crate) async fn rest(&self, length: Duration) {
+    pub(crate) async fn sleep_unless_stopped(&self, length: Duration) {
         let stopped = async {
             while !self.is_stopped() {
                 sleep(4 * POLL).await;
@@ -115,7 +116,7 @@ impl Run {
         self.last_value.get()
     }
 
-    /// The number of the current round, if each lasts so many seconds.
+    /// The number of the current round, for a workload whose rounds last `seconds` each.
     pub(crate) fn round(&self, seconds: u64) -> u64 {
         self.recorder.now().as_secs() / seconds
     }
@@ -124,7 +125,7 @@ impl Run {
         format!("{}{name}", self.options.prefix)
     }
 
-    /// The shared connection to an endpoint. A new one has answered a read, so that a dead server causes no unknown outcomes.
+    /// Returns the shared connection to an endpoint, and reconnects if it is broken. A new connection must first complete a read, so that no write goes to a dead server and gets an unknown outcome.
     pub(crate) async fn connect(&self, index: usize) -> Result<Connection, Error> {
         let connect = async {
             let mut slot = self.connections[index].lock().await;
@@ -132,28 +133,28 @@ impl Run {
                 return Ok(connection.clone());
             }
             let endpoint = &self.settings.endpoints[index];
-            // The client's own backoff would add half a second to every restart.
+            // A local server's port is polled, because the client library's backoff would add half a second to every restart.
             while !self.options.is_external && TcpStream::connect(endpoint).await.is_err() {
                 sleep(POLL).await;
             }
             let client = log_in(self.settings.at(endpoint)).await?;
-            let connection = Connection { client, limit: self.limit(), is_broken: Rc::default() };
+            let connection = Connection { client, limit: self.request_timeout(), is_broken: Rc::default() };
             connection.revision(&self.options.prefix, true).await?;
             Ok(slot.insert(connection).clone())
         };
         let login = if self.options.is_external { self.settings.dial_timeout } else { Duration::ZERO };
-        timeout(LIMIT + login, connect).await.unwrap_or(Err(Error::Late))
+        timeout(REQUEST_TIMEOUT + login, connect).await.unwrap_or(Err(Error::Late))
     }
 
-    /// Sends a request that may be repeated to one endpoint after the other, until one succeeds.
-    pub(crate) async fn ask_any<Q: UnaryRequest + Clone>(&self, request: Q) -> Result<Q::Response, Error> {
-        let deadline = Instant::now() + LONG_LIMIT;
-        let is_passing =
+    /// Sends an idempotent request. After a transient error, retries at the next endpoint, for at most [`LONG_TIMEOUT`].
+    pub(crate) async fn call_any<Q: UnaryRequest + Clone>(&self, request: Q) -> Result<Q::Response, Error> {
+        let deadline = Instant::now() + LONG_TIMEOUT;
+        let is_transient =
             |error: &Error| error.is_unavailable() || NEEDS_LOGIN.iter().any(|known| error.is(*known));
         let mut index = 0;
         loop {
-            match async { self.connect(index % self.names.len()).await?.ask(request.clone()).await }.await {
-                Err(error) if is_passing(&error) && Instant::now() < deadline => sleep(4 * POLL).await,
+            match async { self.connect(index % self.names.len()).await?.call(request.clone()).await }.await {
+                Err(error) if is_transient(&error) && Instant::now() < deadline => sleep(4 * POLL).await,
                 result => return result,
             }
             index += 1;
@@ -161,7 +162,7 @@ impl Run {
     }
 }
 
-/// A client with a token. One with a password would log in for each stream, and cost the server a bcrypt each time.
+/// Connects, and exchanges the password for a token once. A client that kept the password would log in for each stream, and cost the server a bcrypt hash each time.
 async fn log_in(mut settings: Settings) -> Result<Client, Error> {
     let name = std::mem::take(&mut settings.user);
     let password = std::mem::take(&mut settings.password);
@@ -169,13 +170,13 @@ async fn log_in(mut settings: Settings) -> Result<Client, Error> {
     if name.is_empty() || password.is_empty() {
         return Ok(client);
     }
-    match client.ask(AuthenticateRequest { name, password }, None).await {
+    match client.call(AuthenticateRequest { name, password }, None).await {
         Err(error) if error.is(api::Error::AuthNotEnabled) => Ok(client),
         response => Client::connect(&Settings { token: response?.token, ..settings }).await,
     }
 }
 
-/// A connection to one server process. Writes of keys are never sent twice.
+/// A connection to one server process. It never retries a write of keys.
 #[derive(Clone)]
 pub(crate) struct Connection {
     pub(crate) client: Client,
@@ -184,16 +185,17 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(crate) async fn ask<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
-        self.ask_within(request, self.limit).await
+    pub(crate) async fn call<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
+        self.call_within(request, self.limit).await
     }
 
-    pub(crate) async fn ask_within<Q: UnaryRequest>(
+    /// Sends a request with the given timeout. Marks the connection as broken if the transport failed or a new login is needed.
+    pub(crate) async fn call_within<Q: UnaryRequest>(
         &self,
         request: Q,
         limit: Duration,
     ) -> Result<Q::Response, Error> {
-        let result = self.client.ask(request, Some(Instant::now() + limit)).await;
+        let result = self.client.call(request, Some(Instant::now() + limit)).await;
         match &result {
             Ok(_) | Err(Error::Late) => {}
             Err(error) if NEEDS_LOGIN.iter().any(|known| error.is(*known)) => self.is_broken.set(true),
@@ -204,8 +206,8 @@ impl Connection {
         result
     }
 
-    /// The current revision, by a read of `key`.
+    /// Returns the cluster's current revision, from the header of a read of `key`.
     pub(crate) async fn revision(&self, key: &str, serializable: bool) -> Result<i64, Error> {
-        Ok(revision(self.ask(RangeRequest { count_only: true, serializable, ..get(key) }).await?.header))
+        Ok(revision(self.call(RangeRequest { count_only: true, serializable, ..get(key) }).await?.header))
     }
 }

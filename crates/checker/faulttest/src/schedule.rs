@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use process_harness::Random;
 
+/// A kind of fault, as `--faults` names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     Kill,
@@ -27,24 +28,28 @@ pub(crate) enum Fault {
     Slow,
     /// Cuts off a follower until it needs a snapshot.
     Snapshot,
-    /// Runs beside the other faults.
+    /// Compacts the history periodically, concurrently with the other faults.
     Compact,
     Defrag,
+    /// Transfers the leadership to a follower.
     Transfer,
+    /// Kills and removes a member, and adds a new one with an empty disk.
     Replace,
     /// Removes running members, and adds as many.
     Resize,
     /// Cuts the largest minority off from the majority.
     Split,
-    /// Each member reaches a majority, and no two reach the same.
+    /// Cuts links so that each member reaches a majority, but no two members reach the same majority.
     Ring,
+    /// Flips bits in the WAL or the database of a minority of the members.
     Bitflip,
+    /// Truncates the WAL or the database of a minority of the members.
     Truncate,
-    /// Lets the other faults come in groups.
+    /// No fault by itself: allows the other faults to overlap.
     Overlap,
 }
 
-/// What a fault acts on. Faults of different layers can be in force together.
+/// What a fault acts on. Faults of different layers can be active at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Layer {
     Processes,
@@ -53,7 +58,7 @@ pub(crate) enum Layer {
 }
 
 impl Fault {
-    /// In the order of the variants.
+    /// Each fault with its name in `--faults`. [`Fault::name`] relies on this being the order of the variants.
     pub(crate) const ALL: [(Self, &str); 25] = [
         (Self::Kill, "kill"),
         (Self::KillLeader, "kill-leader"),
@@ -96,7 +101,7 @@ impl Fault {
         }
     }
 
-    /// None if it has no turns in the schedule.
+    /// The layer that the fault acts on, or `None` for the two kinds that are never scheduled.
     pub(crate) fn layer(self) -> Option<Layer> {
         use Fault::*;
         match self {
@@ -110,7 +115,7 @@ impl Fault {
         }
     }
 
-    /// Whether it can begin during another fault. The rest need responses of a healthy cluster first.
+    /// Whether this fault can begin while another is active. The faults that cannot need responses from a healthy cluster first.
     pub(crate) fn can_follow(self) -> bool {
         use Fault::*;
         !matches!(self, KillDefrag | KillCompact | Defrag | Transfer | Link | Snapshot | Compact | Overlap)
@@ -119,24 +124,24 @@ impl Fault {
 
 /// One fault of the schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Turn {
+pub(crate) struct ScheduledFault {
     pub(crate) fault: Fault,
-    /// For the first of a group, how long the cluster is healthy before it. For the others, the time since the first began.
+    /// For the first fault of a group, how long the cluster stays healthy before it. For the other faults, the time since the first began.
     pub(crate) delay: Duration,
-    /// How long it lasts at least: from one to four election timeouts.
+    /// The nominal length of the fault: about one to four election timeouts.
     pub(crate) length: Duration,
-    /// The seed of its other choices.
+    /// The seed for the fault's other random choices, such as its targets.
     pub(crate) seed: u64,
 }
 
-/// Deals the faults like cards, so that each comes once before the deck is dealt again. `first` comes first if it is among them.
+/// Returns the schedule, as an endless sequence of groups of faults. The faults are dealt like cards, so that each comes once before the deck is dealt again. The schedule begins with `first`, if that is among `faults`.
 ///
 /// The cluster recovers only between groups. With [`Fault::Overlap`], every second group has two or three faults.
 pub(crate) fn groups(
     faults: &[Fault],
     seed: u64,
     mut first: Option<Fault>,
-) -> impl Iterator<Item = Vec<Turn>> {
+) -> impl Iterator<Item = Vec<ScheduledFault>> {
     let all = faults.iter().copied().filter(|fault| fault.layer().is_some()).collect();
     let mut deck = Deck { all, left: Vec::new(), random: Random::new(seed) };
     (0_u64..).map_while(move |number| {
@@ -147,11 +152,11 @@ pub(crate) fn groups(
             let second = deck.deal(|fault| fault.can_follow() && fault.layer() != lead.fault.layer());
             let third =
                 if second.is_none() || deck.random.one_in(2) { deck.deal(Fault::can_follow) } else { None };
-            // A kill lasts a third of its length. The last fault may come during the recovery.
-            for (turn, percent) in [(second, 33), (third, 150)] {
-                group.extend(turn.map(|turn| Turn {
+            // Delays are in percent of the first fault's length. The second fault begins within a third, since a kill lasts only that long. The third fault may begin during the recovery.
+            for (scheduled, percent) in [(second, 33), (third, 150)] {
+                group.extend(scheduled.map(|scheduled| ScheduledFault {
                     delay: lead.length * (1 + deck.random.below(percent)) / 100,
-                    ..turn
+                    ..scheduled
                 }));
             }
         }
@@ -159,6 +164,7 @@ pub(crate) fn groups(
     })
 }
 
+/// The faults to deal: `all` of them, and those that are `left` in the current pass.
 struct Deck {
     all: Vec<Fault>,
     left: Vec<Fault>,
@@ -166,8 +172,8 @@ struct Deck {
 }
 
 impl Deck {
-    /// If no suitable fault is left, one comes again.
-    fn deal(&mut self, suits: impl Fn(Fault) -> bool) -> Option<Turn> {
+    /// Draws a random fault that `suits` accepts. If none is left in the current pass, repeats one that was dealt already.
+    fn deal(&mut self, suits: impl Fn(Fault) -> bool) -> Option<ScheduledFault> {
         let Self { all, left, random } = self;
         if left.is_empty() {
             left.clone_from(all);
@@ -176,7 +182,7 @@ impl Deck {
             [&*left, all].map(|faults| Vec::from_iter(faults.iter().copied().filter(|fault| suits(*fault))));
         let fault = random.pick(suitable.iter().find(|faults| !faults.is_empty())?);
         left.retain(|other| *other != fault);
-        Some(Turn {
+        Some(ScheduledFault {
             fault,
             delay: Duration::from_millis(600 + random.below(600)),
             length: Duration::from_millis(500 + random.below(1_700)),
@@ -197,13 +203,13 @@ mod tests {
         assert_ne!(deal(1), deal(2));
         for (fault, name) in Fault::ALL {
             assert_eq!(fault.name(), name);
-            assert_eq!(deal(1).iter().any(|turn| turn.fault == fault), fault.layer().is_some());
+            assert_eq!(deal(1).iter().any(|scheduled| scheduled.fault == fault), fault.layer().is_some());
         }
         assert_eq!(groups(&[Fault::Compact], 1, None).next(), None);
     }
 
     #[test]
-    fn faults_overlap_with_every_seed_unless_that_is_left_out() {
+    fn faults_overlap_only_if_overlap_is_selected() {
         let all @ [single @ .., _] = Fault::ALL.map(|(fault, _)| fault);
         for seed in 0..100 {
             assert!(groups(&single, seed, None).take(30).all(|group| group.len() == 1));

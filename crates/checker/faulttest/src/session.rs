@@ -1,4 +1,4 @@
-//! The phases of a run: start or reach the cluster, work under faults, read everything again, and clean up.
+//! The phases of a run: start the cluster or connect to it, run the clients under faults, read everything again, and clean up.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,15 +13,15 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::Cluster;
 use crate::nemesis::Nemesis;
-use crate::requests::{delete, end_of, get, list};
+use crate::requests::{delete, prefix_end, get, list};
 use crate::run::Run;
 use crate::worker::{PROCESSES, Worker};
 use crate::{Options, comparison, progress, workloads};
 
-/// Records a run on the cluster of `external`, or else on its own. It ends early when `interrupt` completes.
+/// Records a run against the user's cluster if `external` is given, and otherwise against a new local cluster. The run stops early when `interrupt` completes.
 ///
 /// # Errors
-/// The cluster does not start or answer, or the files cannot be written.
+/// Fails if the cluster does not start or respond, or if the files cannot be written.
 pub fn record<'a>(
     options: &'a Options,
     external: Option<Settings>,
@@ -35,7 +35,7 @@ async fn session(
     external: Option<Settings>,
     mut interrupt: LocalBoxFuture<'_, ()>,
 ) -> Result<()> {
-    // A failed start leaves only logs.
+    // A directory that has only `logs` may be reused, since that is all that a failed start leaves behind.
     let is_used = options
         .directory
         .read_dir()
@@ -54,14 +54,14 @@ async fn session(
     let mut clients = workloads::spawn(&run);
     let result = tokio::select! {
         () = work(&run, cluster, &mut clients) => Ok(()),
-        result = keep_writing(&run, cluster) => result,
+        result = flush_periodically(&run, cluster) => result,
         () = interrupt => Err(anyhow!("the run was interrupted")),
     };
     run.stop();
     if let Err(error) = result {
-        run.recorder.doubt(&format!("{error:#}"));
+        run.recorder.mark_undecided(&format!("{error:#}"));
     }
-    wait_for(&run, &mut clients).await;
+    join_clients(&run, &mut clients).await;
     match cluster {
         Some(cluster) => cluster.record_exits(&run),
         None => remove_keys(&run).await,
@@ -71,11 +71,11 @@ async fn session(
 
 async fn start(options: &Options, external: Option<Settings>) -> Result<(Rc<Run>, Option<Cluster>)> {
     if let Some(settings) = external {
-        // A URL can have a password.
+        // An endpoint's URL can contain a password, which must not appear in the histories.
         let name = |endpoint: &String| endpoint.rsplit('@').next().unwrap_or_default().to_owned();
         let names = settings.endpoints.iter().map(name).collect();
         let run = Run::new(options, settings, names);
-        reach(&run).await?;
+        check_external_cluster(&run).await?;
         return Ok((run, None));
     }
     if std::env::var_os("ETCDCTL_ENDPOINTS").is_some() {
@@ -90,11 +90,11 @@ async fn start(options: &Options, external: Option<Settings>) -> Result<(Rc<Run>
 }
 
 /// Checks that the user's endpoints belong to one cluster, in which the prefix is writable and unused. Some may be down.
-async fn reach(run: &Run) -> Result<()> {
+async fn check_external_cluster(run: &Run) -> Result<()> {
     let prefix = &run.options.prefix;
-    let ask = async |index| run.connect(index).await?.ask(get(prefix)).await;
+    let read_prefix = async |index| run.connect(index).await?.call(get(prefix)).await;
     let mut cluster = None;
-    for (index, result) in join_all((0..run.names.len()).map(ask)).await.into_iter().enumerate() {
+    for (index, result) in join_all((0..run.names.len()).map(read_prefix)).await.into_iter().enumerate() {
         let name = &run.names[index];
         match result.map(|response| response.header.unwrap_or_default()) {
             Ok(header) => {
@@ -120,12 +120,13 @@ async fn reach(run: &Run) -> Result<()> {
     cluster.context("no endpoint is usable; if connecting or logging in is slow, raise --dial-timeout")?;
     let unusable = |error| anyhow!("cannot write below {prefix}: {error}");
     ensure!(
-        run.ask_any(list(prefix)).await.map_err(unusable)?.count == 0,
+        run.call_any(list(prefix)).await.map_err(unusable)?.count == 0,
         "the test's key prefix {prefix} is already in use; run the command again, or choose another --prefix"
     );
-    run.ask_any(delete(prefix)).await.map(drop).map_err(unusable)
+    run.call_any(delete(prefix)).await.map(drop).map_err(unusable)
 }
 
+/// Starts the run's clock, records the settings in the journal, and prints what is being tested.
 fn announce(run: &Run, cluster: Option<&Cluster>) -> Result<()> {
     let Options { length, seed, prefix, command, faults, planted, .. } = &run.options;
     let subject = cluster.map_or_else(|| run.names.join(", "), Cluster::describe);
@@ -138,7 +139,7 @@ fn announce(run: &Run, cluster: Option<&Cluster>) -> Result<()> {
         string(&subject),
         string(command),
         cluster.map_or(0, Cluster::size),
-        vector(run.names[run.served()].iter().map(|name| string(name))),
+        vector(run.names[run.client_endpoints()].iter().map(|name| string(name))),
         vector(run.options.workloads().iter().map(|workload| string(workload.name()))),
         vector(faults.iter().map(|fault| string(fault.name()))),
         vector(planted.iter().map(|name| string(name))),
@@ -150,19 +151,20 @@ fn announce(run: &Run, cluster: Option<&Cluster>) -> Result<()> {
     Ok(())
 }
 
+/// Runs the clients and the nemesis for the length of the run. Then records the final reads and the members' hashes.
 async fn work(run: &Rc<Run>, cluster: Option<&Cluster>, clients: &mut JoinSet<()>) {
     let faults = async {
         if let Some(cluster) = cluster
             && let Err(error) = Nemesis::run(run, cluster).await
         {
-            run.recorder.doubt(&format!("{error:#}"));
+            run.recorder.mark_undecided(&format!("{error:#}"));
             run.stop();
         }
     };
     let load = async {
-        run.rest(run.options.length).await;
+        run.sleep_unless_stopped(run.options.length).await;
         run.stop();
-        wait_for(run, clients).await;
+        join_clients(run, clients).await;
     };
     tokio::join!(faults, load);
     progress("Comparing the members' data, and checking the recorded operations.");
@@ -171,8 +173,8 @@ async fn work(run: &Rc<Run>, cluster: Option<&Cluster>, clients: &mut JoinSet<()
     comparison::compare(&mut worker).await;
 }
 
-/// Writes the histories and prints the progress. Returns only with an error.
-async fn keep_writing(run: &Run, cluster: Option<&Cluster>) -> Result<()> {
+/// Flushes the histories every second, and prints the progress every ten. Returns only with an error.
+async fn flush_periodically(run: &Run, cluster: Option<&Cluster>) -> Result<()> {
     let mut printed = 0;
     loop {
         sleep(Duration::from_secs(1)).await;
@@ -186,24 +188,24 @@ async fn keep_writing(run: &Run, cluster: Option<&Cluster>) -> Result<()> {
     }
 }
 
-/// Lets the clients complete their operations. What takes too long is left open, as if its client had died.
-async fn wait_for(run: &Run, clients: &mut JoinSet<()>) {
+/// Waits for the clients to complete their operations, and aborts them after one request timeout. An aborted operation has no completion in the history, as if its client had died.
+async fn join_clients(run: &Run, clients: &mut JoinSet<()>) {
     let all = async {
         while let Some(result) = clients.join_next().await {
             if let Err(error) = result {
-                run.recorder.doubt(&format!("a test client failed: {error}"));
+                run.recorder.mark_undecided(&format!("a test client failed: {error}"));
             }
         }
     };
-    let _ = timeout(run.limit(), all).await;
+    let _ = timeout(run.request_timeout(), all).await;
     clients.shutdown().await;
 }
 
 async fn remove_keys(run: &Run) {
     let prefix = &run.options.prefix;
-    if let Err(error) = run.ask_any(DeleteRangeRequest { range_end: end_of(prefix), ..delete(prefix) }).await
+    if let Err(error) = run.call_any(DeleteRangeRequest { range_end: prefix_end(prefix), ..delete(prefix) }).await
     {
-        run.recorder.doubt(&format!(
+        run.recorder.mark_undecided(&format!(
             "the test's keys could not be deleted ({error}); delete them with `cairn del --prefix {prefix}`"
         ));
     }

@@ -1,27 +1,28 @@
-//! The result in words, for the terminal and the report.
+//! Formats the result of a run as text: the summary on the terminal, and the sentences that the HTML report shares with it.
 
 use std::collections::BTreeMap;
 
-use history_checker::{Journal, Judgment, Latencies, Tally, Verdict, Workload, seconds};
+use history_checker::{Journal, CheckedRun, Latencies, Tally, HistoryVerdict, Workload, seconds};
 
 use crate::schedule::Fault;
 
-/// The terminal shows no more violations, doubts or exits.
+/// The maximum length of each list on the terminal: violations, reasons for no verdict, and unexpected exits.
 const SHOWN: usize = 5;
 
-pub(crate) fn text(judgment: &Judgment) -> String {
-    let Judgment { journal, findings, doubts, .. } = judgment;
+/// The summary of a run for the terminal.
+pub(crate) fn text(checked_run: &CheckedRun) -> String {
+    let CheckedRun { journal, findings, undecided_reasons, .. } = checked_run;
     let mut lines = vec![String::new()];
-    lines.extend(judgment.workloads.iter().map(|(workload, verdict, tally)| row(*workload, *verdict, tally)));
+    lines.extend(checked_run.workloads.iter().map(|(workload, verdict, tally)| row(*workload, *verdict, tally)));
     lines.push(String::new());
-    let rows = latencies(judgment);
+    let rows = latencies(checked_run);
     let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
     for row in &rows {
         let cells: Vec<String> = (1..row.len()).map(|at| format!("{:>1$}", row[at], width(at))).collect();
         lines.push(format!("{:<2$}  {}", row[0], cells.join("  "), width(0)));
     }
     lines.push(String::new());
-    lines.extend(facts(judgment));
+    lines.extend(facts(checked_run));
     for exit in journal.exits.iter().take(SHOWN) {
         lines.push(format!(
             "{} exited unexpectedly at {:.1} s ({}). The end of its server log:",
@@ -31,56 +32,56 @@ pub(crate) fn text(judgment: &Judgment) -> String {
         ));
         lines.extend(exit.log.lines().map(|line| format!("    {line}")));
     }
-    lines.push(headline(judgment));
+    lines.push(headline(checked_run));
     for finding in findings.iter().take(SHOWN) {
         lines.push(format!("  {} at {:.1} s: {}", finding.rule, seconds(finding.time), finding.reason));
     }
     let later: Vec<_> = findings.iter().skip(SHOWN).map(|finding| finding.rule).collect();
     lines.extend(later.first().map(|_| format!("  and later: {}", later.join(", "))));
-    if !findings.is_empty() && !doubts.is_empty() {
+    if !findings.is_empty() && !undecided_reasons.is_empty() {
         lines.push("Left undecided".to_owned());
     }
-    lines.extend(doubts.iter().take(SHOWN).map(|doubt| format!("  {doubt}")));
+    lines.extend(undecided_reasons.iter().take(SHOWN).map(|reason| format!("  {reason}")));
     lines
-        .extend((doubts.len() > SHOWN).then(|| format!("  and {} more in the report", doubts.len() - SHOWN)));
+        .extend((undecided_reasons.len() > SHOWN).then(|| format!("  and {} more in the report", undecided_reasons.len() - SHOWN)));
     lines.join("\n") + "\n"
 }
 
-fn row(workload: Workload, verdict: Verdict, tally: &Tally) -> String {
+fn row(workload: Workload, verdict: HistoryVerdict, tally: &Tally) -> String {
     let Tally { reads, writes, failed, unknown, .. } = tally;
-    let (name, word) = (workload.name(), word(verdict));
-    format!("{name:<12} {word:<10} {:>7} succeeded, {failed} failed, {unknown} unknown", reads + writes)
+    let (name, label) = (workload.name(), verdict_label(verdict));
+    format!("{name:<12} {label:<10} {:>7} succeeded, {failed} failed, {unknown} unknown", reads + writes)
 }
 
-/// The result for a single history. It gets no report, so the contradicting operations are listed here.
-pub(crate) fn history(file: &[u8]) -> (String, Verdict) {
-    let judged = match encoding_rs::UTF_8.decode(file) {
-        (text, _, false) => history_checker::judge_history(&text),
+/// Checks a single Jepsen history, and returns the summary and the verdict. Such a history gets no HTML report, so the summary lists the contradicting operations.
+pub(crate) fn history(file: &[u8]) -> (String, HistoryVerdict) {
+    let checked = match encoding_rs::UTF_8.decode(file) {
+        (text, _, false) => history_checker::check_jepsen_history(&text),
         (_, _, true) => Err("expected Jepsen's history.edn, in UTF-8".to_owned()),
     };
-    let (workload, tally, findings) = match judged {
-        Ok(judged) => judged,
-        Err(why) => return (format!("No verdict\n  {why}\n"), Verdict::Unknown),
+    let (workload, tally, findings) = match checked {
+        Ok(checked) => checked,
+        Err(why) => return (format!("No verdict\n  {why}\n"), HistoryVerdict::Unknown),
     };
     let model = if workload == Workload::Appends { "strict serializability" } else { "linearizability" };
     let (verdict, headline) = match findings.len() as u64 {
         0 => {
-            (Verdict::Valid, format!("No violation in {}", counted(tally.reads + tally.writes, "operation")))
+            (HistoryVerdict::Valid, format!("No violation in {}", counted(tally.reads + tally.writes, "operation")))
         }
-        count => (Verdict::Violation, format!("Found {} of {model}", counted(count, "violation"))),
+        count => (HistoryVerdict::Violation, format!("Found {} of {model}", counted(count, "violation"))),
     };
     let mut text = format!("{}\n{headline}\n", row(workload, verdict, &tally));
     for finding in findings.iter().take(SHOWN) {
         text += &format!("  {}: {}\n", finding.rule, finding.reason);
-        for one in &finding.witnesses {
-            text += &format!("    line {}, client {}: {}\n", one.line, one.process, one.label);
+        for witness in &finding.witnesses {
+            text += &format!("    line {}, client {}: {}\n", witness.line, witness.process, witness.label);
         }
     }
     (text, verdict)
 }
 
-/// The headings, and a row for each member.
-pub(crate) fn latencies(judgment: &Judgment) -> Vec<Vec<String>> {
+/// The cells of the latency table: the headings, and a row for each member.
+pub(crate) fn latencies(checked_run: &CheckedRun) -> Vec<Vec<String>> {
     let cells = |all: &Latencies| {
         let time = |percent| {
             all.percentile(percent)
@@ -88,7 +89,7 @@ pub(crate) fn latencies(judgment: &Judgment) -> Vec<Vec<String>> {
         };
         vec![all.count().to_string(), time(50), time(99)]
     };
-    let rows = judgment.traffic.nodes.iter().map(|(name, node)| {
+    let rows = checked_run.traffic.nodes.iter().map(|(name, node)| {
         let share =
             node.error_share().map_or_else(|| "-".to_owned(), |share| format!("{:.2}%", 100.0 * share));
         [vec![name.clone()], cells(&node.reads), cells(&node.writes), vec![node.errors.to_string(), share]]
@@ -98,28 +99,28 @@ pub(crate) fn latencies(judgment: &Judgment) -> Vec<Vec<String>> {
     std::iter::once(headings.map(str::to_owned).into()).chain(rows).collect()
 }
 
-pub(crate) fn word(verdict: Verdict) -> &'static str {
+pub(crate) fn verdict_label(verdict: HistoryVerdict) -> &'static str {
     match verdict {
-        Verdict::Valid => "ok",
-        Verdict::Violation => "VIOLATION",
-        Verdict::Unknown => "undecided",
+        HistoryVerdict::Valid => "ok",
+        HistoryVerdict::Violation => "VIOLATION",
+        HistoryVerdict::Unknown => "undecided",
     }
 }
 
-pub(crate) fn headline(judgment: &Judgment) -> String {
-    let succeeded = judgment.workloads.iter().map(|(_, _, tally)| tally.reads + tally.writes).sum();
-    match judgment.verdict {
-        Verdict::Valid => format!("No violation in {}", counted(succeeded, "operation")),
-        Verdict::Violation => {
-            format!("Found {} of violation", counted(judgment.findings.len() as u64, "kind"))
+pub(crate) fn headline(checked_run: &CheckedRun) -> String {
+    let succeeded = checked_run.workloads.iter().map(|(_, _, tally)| tally.reads + tally.writes).sum();
+    match checked_run.verdict {
+        HistoryVerdict::Valid => format!("No violation in {}", counted(succeeded, "operation")),
+        HistoryVerdict::Violation => {
+            format!("Found {} of violation", counted(checked_run.findings.len() as u64, "kind"))
         }
-        Verdict::Unknown => "No verdict".to_owned(),
+        HistoryVerdict::Unknown => "No verdict".to_owned(),
     }
 }
 
 /// What was injected and compared, in sentences.
-pub(crate) fn facts(judgment: &Judgment) -> Vec<String> {
-    let Judgment { journal, traffic, agreeing, .. } = judgment;
+pub(crate) fn facts(checked_run: &CheckedRun) -> Vec<String> {
+    let CheckedRun { journal, traffic, agreeing, .. } = checked_run;
     let compactions = journal.effective().filter(|fault| fault.name == Fault::Compact.name()).count() as u64;
     let faults = journal.effective().count() as u64 - compactions;
     let injected = match journal.faults.is_empty() {
@@ -170,23 +171,26 @@ fn fault_facts(journal: &Journal) -> Vec<String> {
     facts
 }
 
-/// The number of faults that began while another one was in force.
+/// The number of faults that began while another fault was active.
 pub(crate) fn overlaps(journal: &Journal) -> u64 {
     let faults = journal.effective().filter(|fault| fault.name != Fault::Compact.name());
-    faults
-        .fold((0, 0), |(count, until), fault| {
-            (count + u64::from(fault.begun < until), fault.ended.max(until))
-        })
-        .0
+    let mut count = 0;
+    let mut active_until = 0;
+    for fault in faults {
+        count += u64::from(fault.begun < active_until);
+        active_until = fault.ended.max(active_until);
+    }
+    count
 }
 
+/// A count with its noun, such as `1 fault` or `2 faults`.
 pub(crate) fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 #[cfg(test)]
 #[test]
-fn a_fault_without_effect_is_named_and_overlaps_with_nothing() {
+fn an_ineffective_fault_is_listed_and_counts_as_no_overlap() {
     let mut journal = Journal::default();
     journal.faults.push("overlap".to_owned());
     for (name, begun, ended, error) in [
@@ -212,13 +216,13 @@ fn a_fault_without_effect_is_named_and_overlaps_with_nothing() {
 
 #[cfg(test)]
 #[test]
-fn an_agreement_of_some_members_does_not_read_as_one_of_all() {
+fn the_summary_says_when_only_some_members_have_equal_hashes() {
     for (agreeing, expected) in [(2, "At the end, only 2 members"), (3, "At the end, 3 members")] {
-        let (findings, doubts, workloads, journal, traffic) = Default::default();
-        let mut judgment =
-            Judgment { verdict: Verdict::Unknown, findings, doubts, workloads, agreeing, journal, traffic };
-        judgment.journal.servers = 3;
-        assert!(facts(&judgment).iter().any(|fact| fact.starts_with(expected)), "{expected}");
+        let (findings, undecided_reasons, workloads, journal, traffic) = Default::default();
+        let mut checked_run =
+            CheckedRun { verdict: HistoryVerdict::Unknown, findings, undecided_reasons, workloads, agreeing, journal, traffic };
+        checked_run.journal.servers = 3;
+        assert!(facts(&checked_run).iter().any(|fact| fact.starts_with(expected)), "{expected}");
     }
 }
 
@@ -228,6 +232,6 @@ fn a_history_may_have_a_byte_order_mark() {
     let text =
         "\u{feff}{:type :invoke :process 0 :f :write :value 1}\r\n{:type :ok :process 0 :f :write :value 1}";
     let wide = Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
-    assert_eq!([text.as_bytes(), &wide].map(|file| history(file).1), [Verdict::Valid; 2]);
+    assert_eq!([text.as_bytes(), &wide].map(|file| history(file).1), [HistoryVerdict::Valid; 2]);
     assert!(history(b"; J\xfcrgen").0.contains("in UTF-8"));
 }

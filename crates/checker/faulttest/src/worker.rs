@@ -10,42 +10,43 @@ use tokio::time::sleep;
 
 use crate::run::{Connection, Run};
 
-/// The most operations of a client in one window of its [`Pace`].
+/// The maximum number of operations of one client in one window of its [`Pace`].
 pub(crate) const BURST: u32 = 3;
-/// Clients move to the next member after so many seconds. They stay after an error, so that a member which is cut off keeps
-/// its clients, and does not collect those of the others.
-const STAY: u64 = 7;
-/// More than there are clients. After an unknown outcome a client continues under a new number, as in Jepsen.
+/// The seconds after which each client moves to the next member. A client does not move after an error. A member that is cut off thus keeps its own clients, and does not accumulate those of the other members.
+const SECONDS_PER_ENDPOINT: u64 = 7;
+/// An upper bound of the number of clients. As in Jepsen, a client is a numbered *process*, and continues under a new number after an unknown outcome. The new number is the old one plus this constant.
 pub(crate) const PROCESSES: u64 = 1_000;
 
-/// Bounds the rate. The clients of a workload wake at the same moment, so their operations overlap even at a low rate.
+/// Limits a client's rate to [`BURST`] operations per `window`. The clients of a workload share an `offset` and so wake at the same time, which makes their operations overlap even at a low rate.
 #[derive(Clone, Copy)]
 pub(crate) struct Pace {
     pub(crate) window: Duration,
     pub(crate) offset: Duration,
 }
 
-/// The result of an operation, and the revision of its linearizable response if the workload judges that.
+/// The result of a successful operation as EDN, and the revision of its linearizable response if the workload checks revisions.
 pub(crate) struct Done(pub(crate) String, pub(crate) Option<i64>);
 
-/// Why an operation has no result.
-pub(crate) enum Undone {
-    /// The response says that it had no effect.
+/// Why an operation did not succeed.
+pub(crate) enum OperationError {
+    /// The response shows that the operation had no effect, as when a comparison is false.
     Rejected,
-    /// It had no effect, despite this error.
+    /// The request failed with this error, and certainly had no effect.
     Failed(Error),
+    /// The request failed with this error, but may still take effect.
     Unknown(Error),
 }
 
-pub(crate) type Outcome = Result<Done, Undone>;
+pub(crate) type Outcome = Result<Done, OperationError>;
 
+/// A successful outcome with this result, and without a revision.
 pub(crate) fn done(value: impl ToString) -> Outcome {
     Ok(Done(value.to_string(), None))
 }
 
 /// The outcome of a conditional write.
 pub(crate) fn done_if(succeeded: bool, value: &str) -> Outcome {
-    if succeeded { done(value) } else { Err(Undone::Rejected) }
+    if succeeded { done(value) } else { Err(OperationError::Rejected) }
 }
 
 pub(crate) struct Worker {
@@ -53,9 +54,10 @@ pub(crate) struct Worker {
     pub(crate) random: Random,
     /// The endpoint to use instead of the usual one.
     pub(crate) pinned: Option<usize>,
+    /// The client's current `:process` number in the history.
     process: u64,
     pace: Option<Pace>,
-    /// The operations that are left in this window.
+    /// How many operations the client may still start in the current window.
     budget: u32,
 }
 
@@ -65,22 +67,23 @@ impl Worker {
         Self { run: Rc::clone(run), random, pinned: None, process, pace, budget: 0 }
     }
 
-    /// A random time between two limits in milliseconds.
+    /// A random duration from `shortest` to `longest` milliseconds.
     pub(crate) fn between(&mut self, shortest: u64, longest: u64) -> Duration {
         Duration::from_millis(shortest + self.random.below(longest - shortest))
     }
 
+    /// The endpoint for the next operation: the pinned one, or else the client's current one, skipping absent members.
     pub(crate) fn endpoint(&self) -> usize {
-        let served = self.run.served();
-        let turn = (self.process % PROCESSES + self.run.round(STAY)) as usize;
-        let usual = served.start + turn % served.len();
+        let client_endpoints = self.run.client_endpoints();
+        let rotation = (self.process % PROCESSES + self.run.round(SECONDS_PER_ENDPOINT)) as usize;
+        let usual = client_endpoints.start + rotation % client_endpoints.len();
         let absent = self.run.hints.absent.borrow();
         self.pinned
-            .or((usual..served.end).chain(served).find(|index| !absent.contains(index)))
+            .or((usual..client_endpoints.end).chain(client_endpoints).find(|index| !absent.contains(index)))
             .unwrap_or(usual)
     }
 
-    /// Performs and records an operation, and returns whether it succeeded.
+    /// Runs `work` as one operation, and returns whether it succeeded. Its invocation and its completion are recorded in the history `file`, with `function` as `:f` and `value` as the invocation's `:value`.
     pub(crate) async fn operate(
         &mut self,
         file: &str,
@@ -88,7 +91,7 @@ impl Worker {
         value: &str,
         work: impl AsyncFnOnce(Connection) -> Outcome,
     ) -> bool {
-        // What could not be sent is no operation.
+        // Without a connection nothing is sent, so nothing is recorded.
         let Some((endpoint, connection)) = self.prepare().await else { return false };
         let head = format!(":process {}, :f :{function}, :value", self.process);
         self.run.recorder.add(
@@ -104,9 +107,10 @@ impl Worker {
         self.complete(file, &head, value, outcome)
     }
 
+    /// Waits until the pace allows an operation, and connects. Returns `None` if that fails, or if a paced client's run has stopped.
     async fn prepare(&mut self) -> Option<(usize, Connection)> {
         if let Some(Pace { window, offset }) = self.pace {
-            while self.budget == 0 || self.run.hints.is_held.get() && !self.run.is_stopped() {
+            while self.budget == 0 || self.run.hints.are_clients_paused.get() && !self.run.is_stopped() {
                 let passed = (self.run.recorder.now() + offset).as_nanos() % window.as_nanos();
                 sleep(window - Duration::from_nanos(passed as u64)).await;
                 self.budget = BURST;
@@ -119,20 +123,20 @@ impl Worker {
     }
 
     fn complete(&mut self, file: &str, head: &str, input: &str, outcome: Outcome) -> bool {
-        let with = |error: Error| format!("{input}, :error {}", string(&error.to_string()));
+        let with_error = |error: Error| format!("{input}, :error {}", string(&error.to_string()));
         let (kind, rest) = match outcome {
             Ok(Done(value, None)) => ("ok", value),
             Ok(Done(value, Some(revision))) => {
                 self.run.hints.revision.update(|highest| highest.max(revision));
                 ("ok", format!("{value}, :revision {revision}"))
             }
-            Err(Undone::Rejected) => ("fail", input.to_owned()),
-            Err(Undone::Failed(error)) => ("fail", with(error)),
-            Err(Undone::Unknown(error)) => {
+            Err(OperationError::Rejected) => ("fail", input.to_owned()),
+            Err(OperationError::Failed(error)) => ("fail", with_error(error)),
+            Err(OperationError::Unknown(error)) => {
                 self.process += PROCESSES;
-                // Each unknown outcome makes the search harder.
+                // Each unknown outcome makes the checker's search harder, so the client waits for its next window.
                 self.budget = 0;
-                ("info", with(error))
+                ("info", with_error(error))
             }
         };
         self.run.recorder.add(file, kind, &format!("{head} {rest}"));

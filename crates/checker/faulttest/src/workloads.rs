@@ -5,7 +5,7 @@ mod keys;
 mod leases;
 mod registers;
 pub(crate) mod set;
-mod tenures;
+mod locks_and_elections;
 mod transactions;
 mod watchers;
 
@@ -19,9 +19,10 @@ use tokio::task::JoinSet;
 use crate::run::Run;
 use crate::worker::{BURST, PROCESSES, Pace, Worker};
 
+/// The main loop of one kind of client in a workload.
 type Role = fn(Worker, Workload) -> LocalBoxFuture<'static, ()>;
 
-/// Each role has one client for each member. Some only read, since a writer is soon blocked on a member that is cut off.
+/// The kinds of clients in a workload. Each role is run by three to five clients, one for each member where possible. Some roles only read, since a writer soon blocks on a member that is cut off.
 fn roles(workload: Workload) -> &'static [Role] {
     match workload {
         Workload::Registers => &[
@@ -32,10 +33,10 @@ fn roles(workload: Workload) -> &'static [Role] {
             |worker, _| Box::pin(appends::run(worker, true)),
             |worker, _| Box::pin(appends::run(worker, false)),
         ],
-        Workload::Locks => &[|worker, kind| Box::pin(tenures::compete(worker, kind))],
+        Workload::Locks => &[|worker, kind| Box::pin(locks_and_elections::compete(worker, kind))],
         Workload::Elections => &[
-            |worker, kind| Box::pin(tenures::compete(worker, kind)),
-            |worker, _| Box::pin(tenures::observe(worker)),
+            |worker, kind| Box::pin(locks_and_elections::compete(worker, kind)),
+            |worker, _| Box::pin(locks_and_elections::observe(worker)),
         ],
         Workload::Watches => &[
             |worker, _| Box::pin(keys::write(worker)),
@@ -49,7 +50,7 @@ fn roles(workload: Workload) -> &'static [Role] {
         Workload::Kubernetes => &[
             |worker, _| Box::pin(keys::update(worker)),
             |worker, kind| Box::pin(watchers::resume(worker, kind)),
-            |worker, _| Box::pin(watchers::explore(worker)),
+            |worker, _| Box::pin(watchers::watch_near_boundaries(worker)),
             |worker, _| Box::pin(watchers::outlast_faults(worker, false)),
             |worker, _| Box::pin(watchers::outlast_faults(worker, true)),
         ],
@@ -59,13 +60,13 @@ fn roles(workload: Workload) -> &'static [Role] {
 /// Starts all clients. They return soon after the run has stopped.
 pub(crate) fn spawn(run: &Rc<Run>) -> JoinSet<()> {
     let workloads = run.options.workloads();
-    // The time of the search grows exponentially with the number of concurrent operations.
-    let copies = run.served().len().clamp(3, 5);
+    // There are at most five copies, because the checker's search time grows exponentially with the number of concurrent operations.
+    let copies = run.client_endpoints().len().clamp(3, 5);
     let count = copies * workloads.iter().map(|workload| roles(*workload).len()).sum::<usize>();
     let window = Duration::from_secs(count as u64) * BURST / run.options.rate;
     let mut clients = JoinSet::new();
-    for (place, &workload) in (0..).zip(workloads) {
-        let pace = Pace { window, offset: window * place / workloads.len() as u32 };
+    for (position, &workload) in (0..).zip(workloads) {
+        let pace = Pace { window, offset: window * position / workloads.len() as u32 };
         for role in roles(workload).iter().flat_map(|role| std::iter::repeat_n(role, copies)) {
             clients.spawn_local(role(Worker::new(run, clients.len() as u64, Some(pace)), workload));
         }
@@ -73,7 +74,7 @@ pub(crate) fn spawn(run: &Rc<Run>) -> JoinSet<()> {
     clients
 }
 
-/// Puts the current revision into the histories that judge revisions, also while the clients are held.
+/// Records a read, and thus the current revision, in each history whose revisions are checked. This works also while the clients are paused.
 pub(crate) async fn record_revision(run: &Rc<Run>) {
     let mut worker = Worker::new(run, PROCESSES - 1, None);
     for &workload in run.options.workloads().iter().filter(|workload| workload.has_watches()) {
@@ -81,25 +82,25 @@ pub(crate) async fn record_revision(run: &Rc<Run>) {
     }
 }
 
-/// The keys and the file of a workload for a few seconds.
+/// One round of a workload: the key prefix and the history file that its clients use for a few seconds.
 #[derive(Clone, PartialEq, Eq)]
 struct Round {
-    folder: String,
+    prefix: String,
     file: String,
 }
 
 impl Round {
     fn new(run: &Run, workload: Workload, number: u64) -> Self {
         let name = format!("{}/{number}", workload.name());
-        Self { folder: run.key(&format!("{name}/")), file: format!("{name}.edn") }
+        Self { prefix: run.key(&format!("{name}/")), file: format!("{name}.edn") }
     }
 
     fn key(&self, name: impl std::fmt::Display) -> String {
-        format!("{}{name}", self.folder)
+        format!("{}{name}", self.prefix)
     }
 
-    /// The number in the name of a key.
+    /// Parses the number that follows the round's prefix in a key.
     fn number_of(&self, key: &[u8]) -> i64 {
-        crate::requests::number(key.strip_prefix(self.folder.as_bytes()).unwrap_or_default())
+        crate::requests::number(key.strip_prefix(self.prefix.as_bytes()).unwrap_or_default())
     }
 }

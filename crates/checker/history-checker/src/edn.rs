@@ -1,23 +1,23 @@
-//! EDN, the notation of Jepsen's histories.
+//! Parses and writes EDN, Clojure's data notation, in which Jepsen's histories are written.
 
 use std::fmt;
 
 /// Deeper values are rejected, so that a damaged file cannot overflow the stack.
 const MAX_DEPTH: usize = 64;
 
-/// A value. It borrows from its line.
+/// An EDN value, which borrows from the parsed text.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Value<'a> {
     Nil,
     Int(i64),
     Keyword(&'a str),
-    /// A string, with its escapes.
+    /// A string, with its escape sequences not yet decoded.
     Text(&'a str),
     /// A vector or a list.
     List(Vec<Value<'a>>),
     /// The alternating keys and values of a map or a record.
     Map(Vec<Value<'a>>),
-    /// What no model uses, such as a symbol, a fraction or a set, as it was written.
+    /// The source text of a value that no check uses, such as a symbol, a fraction or a set.
     Other(&'a str),
 }
 
@@ -28,14 +28,14 @@ impl<'a> Value<'a> {
         parser.value(0).filter(|_| parser.peek().is_none())
     }
 
-    /// Removes the value of a key from a map. It is nil if the key is missing.
+    /// Moves the value of the keyword `key` out of a map. Returns nil if the key is missing.
     pub(crate) fn take(&mut self, key: &str) -> Self {
         let Self::Map(items) = self else { return Self::Nil };
         let pair = items.as_chunks_mut::<2>().0.iter_mut().find(|[name, _]| name.keyword() == Some(key));
         pair.map_or(Self::Nil, |[_, value]| std::mem::replace(value, Self::Nil))
     }
 
-    /// True if it can be a key or a stored value.
+    /// Whether this value can be a key or a stored value in a history.
     pub(crate) fn is_scalar(&self) -> bool {
         matches!(self, Self::Nil | Self::Int(_) | Self::Keyword(_) | Self::Text(_))
     }
@@ -70,6 +70,7 @@ impl<'a> Value<'a> {
         self.ints()?.try_into().ok()
     }
 
+    /// The contents of a string, with its escape sequences decoded.
     pub(crate) fn text(&self) -> Option<String> {
         let Self::Text(text) = self else { return None };
         let parts = text.split("\\\\").map(|part| part.replace("\\n", "\n").replace("\\\"", "\""));
@@ -77,7 +78,7 @@ impl<'a> Value<'a> {
     }
 }
 
-/// For people: the middle of a long vector is left out.
+/// Formats a value for human readers. The middle of a long vector is left out.
 impl fmt::Display for Value<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -95,23 +96,23 @@ impl fmt::Display for Value<'_> {
     }
 }
 
-/// Writes a vector.
+/// Formats the items as an EDN vector.
 pub fn vector(items: impl IntoIterator<Item = impl fmt::Display>) -> String {
     let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
     format!("[{}]", items.join(" "))
 }
 
-/// Writes a string.
+/// Formats text as a quoted EDN string.
 pub fn string(text: &str) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
 }
 
-/// Writes a number or nil.
+/// Formats a number, or `nil` for `None`.
 pub fn optional(number: Option<i64>) -> String {
     number.map_or_else(|| "nil".to_owned(), |number| number.to_string())
 }
 
-/// Passes each value of a file to `visit`, with its first line. One vector or list may enclose them all.
+/// Passes each top-level value of a file to `visit`, with the number of the line on which it starts. If one vector or list encloses the whole file, its items are visited instead.
 pub(crate) fn read<'a>(
     text: &'a str,
     mut visit: impl FnMut(usize, Value<'a>) -> Result<(), String>,
@@ -201,6 +202,7 @@ impl<'a> Parser<'a> {
                 match self.line.get(start..self.at)? {
                     "nil" => Some(Value::Nil),
                     word if first == b':' => Some(Value::Keyword(&word[1..])),
+                    // The discard prefix `#_` is not supported.
                     word if word.starts_with("#_") => None,
                     // A set or a tagged value. `##Inf` and `#'name` stand alone.
                     tag if first == b'#' && !tag[1..].starts_with(['#', '\'']) => {

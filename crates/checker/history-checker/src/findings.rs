@@ -1,10 +1,10 @@
-//! Violations, each with the few operations that prove it.
+//! Collects the violations that the checks find, each with its *witnesses*: the few operations that prove it.
 
 use linearizability::search::SearchError;
 
 use crate::history::{Operation, Outcome};
 
-/// The limit of the search in one file. It takes a few seconds, and at most a few hundred megabytes.
+/// The maximum number of search steps for one file. That many need a few seconds, and at most a few hundred megabytes.
 pub(crate) const MAX_STEPS: usize = 2_000_000;
 
 /// The earliest violation of one rule.
@@ -14,9 +14,9 @@ pub struct Finding {
     pub rule: &'static str,
     /// Why the operations contradict each other, in one sentence.
     pub reason: String,
-    /// The history that has them.
+    /// The history file that contains the operations.
     pub file: String,
-    /// When the last of them ended.
+    /// When the last of the operations completed.
     pub time: u64,
     /// The operations, in the order of their invocation.
     pub witnesses: Vec<Witness>,
@@ -27,19 +27,19 @@ pub struct Finding {
 /// An operation in a [`Finding`].
 #[derive(Clone, Debug)]
 pub struct Witness {
-    /// The line of its completion.
+    /// The number of the line that records the operation's completion.
     pub line: usize,
-    /// Its client.
+    /// The process number of the client.
     pub process: i64,
-    /// The member that it was sent to.
+    /// The member that the operation was sent to.
     pub node: String,
     /// The request and the response.
     pub label: String,
-    /// When it was invoked.
+    /// When the operation was invoked.
     pub begun: u64,
-    /// When it completed; `None` if its outcome is unknown.
+    /// When the operation completed, or `None` if its outcome is unknown.
     pub ended: Option<u64>,
-    /// True if it has the response that the others rule out.
+    /// Whether this operation has the response that the other witnesses rule out.
     pub is_culprit: bool,
 }
 
@@ -48,6 +48,7 @@ impl Operation<'_> {
         self.labelled(self.to_string())
     }
 
+    /// This operation as a witness, with `label` as its description.
     pub(crate) fn labelled(&self, label: String) -> Witness {
         let Self { line, process, begun, .. } = *self;
         let ended = (self.outcome != Outcome::Unknown).then_some(self.ended);
@@ -58,10 +59,12 @@ impl Operation<'_> {
 /// Collects the results of all files.
 #[derive(Default)]
 pub(crate) struct Findings {
-    /// The file that is being judged.
+    /// The file that is being checked.
     pub(crate) file: String,
+    /// One finding for each violated rule.
     pub(crate) all: Vec<Finding>,
-    pub(crate) doubts: Vec<String>,
+    /// The reasons why the run cannot pass, even without a violation.
+    pub(crate) undecided_reasons: Vec<String>,
 }
 
 impl Findings {
@@ -83,14 +86,15 @@ impl Findings {
         }
     }
 
-    pub(crate) fn doubt(&mut self, reason: &str) {
-        self.doubts.push(format!("{}: {reason}", self.file));
+    /// Records a reason why the current file leaves the run undecided.
+    pub(crate) fn mark_undecided(&mut self, reason: &str) {
+        self.undecided_reasons.push(format!("{}: {reason}", self.file));
     }
 
-    /// Records a failed search among these operations.
+    /// Records the result of a search that found no order of `operations`: a violation, or an undecided result if it ran out of steps.
     pub(crate) fn add_search(&mut self, error: SearchError, operations: &[&Operation<'_>]) {
         let SearchError::NoOrder { done, next } = error else {
-            return self.doubt(
+            return self.mark_undecided(
                 "the search for a linearizable order of the operations ran out of time, so there is no \
                  verdict",
             );

@@ -1,4 +1,4 @@
-//! The operations of one file. Each has a line for its invocation and one for its completion, as in Jepsen.
+//! Parses one history file into operations. As in Jepsen, each operation has a line for its invocation and a line for its completion.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -8,15 +8,15 @@ use crate::edn::Value;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Ok,
-    /// It had no effect, and never will.
+    /// The operation had no effect, and never will.
     Failed,
-    /// It may take effect at any later time.
+    /// The operation may take effect at any time after its invocation, or never.
     Unknown,
 }
 
 #[derive(Debug)]
 pub(crate) struct Operation<'a> {
-    /// The number of its last line, from 1.
+    /// The number of the operation's last line, counted from 1.
     pub(crate) line: usize,
     pub(crate) process: i64,
     pub(crate) node: String,
@@ -33,7 +33,7 @@ pub(crate) struct Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
-    /// An operation before the first line, without a completion.
+    /// An operation without a completion, at line 0 and time 0. The caller fills in the other fields.
     pub(crate) fn invoked(function: &'a str, input: Value<'a>) -> Self {
         Self {
             line: 0,
@@ -54,22 +54,22 @@ impl<'a> Operation<'a> {
         self.outcome == Outcome::Ok
     }
 
-    /// True if it succeeded before `other` began.
+    /// Whether this operation succeeded before `other` began.
     pub(crate) fn precedes(&self, other: &Operation<'_>) -> bool {
         self.is_ok() && self.ended < other.begun
     }
 
-    /// True if it may have taken effect before `other` ended.
+    /// Whether this operation may have taken effect before `other` ended.
     pub(crate) fn may_affect(&self, other: &Operation<'_>) -> bool {
         self.outcome != Outcome::Failed && self.begun <= other.ended
     }
 
-    /// True if it was invoked as `[nil value]`. Jepsen's test of etcd does so, and completes it as `[version value]`.
+    /// Whether this operation was invoked as `[nil value]`. Jepsen's test of etcd uses that form for versioned registers, and completes it as `[version value]`.
     pub(crate) fn has_version(&self) -> bool {
         matches!(self.input.list(), Some([Value::Nil, value]) if self.function != "cas" || !value.is_scalar())
     }
 
-    /// The input and the output without versions, and the version after the operation if that is known. None if it is malformed.
+    /// Returns the input and the output without their versions, and the register's version after the operation if it is known. Returns `None` if the operation is malformed.
     pub(crate) fn split_version(&self) -> Option<(&Value<'a>, &Value<'a>, Option<i64>)> {
         if !self.has_version() {
             return Some((&self.input, &self.output, None));
@@ -83,12 +83,12 @@ impl<'a> Operation<'a> {
         Some((input, output, version))
     }
 
-    /// The reason for no verdict, if no model has this operation.
+    /// Formats the reason for no verdict when the checker does not support this operation.
     pub(crate) fn unsupported(&self, why: &str) -> String {
         format!("line {}: cannot check the operation \"{self}\": {why}", self.line)
     }
 
-    /// True if it goes through the log.
+    /// Whether this operation is a write, which goes through the Raft log.
     pub(crate) fn is_write(&self) -> bool {
         let writes = |part: &Value<'_>| matches!(part.list(), Some([Value::Keyword("append" | "w"), ..]));
         match self.function {
@@ -98,7 +98,7 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// True if it waits for other clients, so that its duration is no latency.
+    /// Whether this operation waits for other clients, so that its duration does not measure latency.
     pub(crate) fn waits(&self) -> bool {
         matches!(self.function, "watch" | "observe" | "acquire" | "campaign")
     }
@@ -120,7 +120,7 @@ impl fmt::Display for Operation<'_> {
     }
 }
 
-/// The lines of a file. A recorder that was killed can leave a part of one, which is left out.
+/// The complete lines of a file. A killed recorder can leave a partial last line, which is skipped.
 pub(crate) fn lines(text: &str) -> impl Iterator<Item = &str> {
     text.split_inclusive('\n').filter(|line| line.ends_with(['\n', '}']))
 }
@@ -139,7 +139,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Operation<'_>>, usize> {
     Ok(operations)
 }
 
-/// `open` has the index of each process's current operation.
+/// Adds one line, parsed as `map`, to `operations`: an invocation appends an operation, and a completion updates one. `open` maps each process to the index of its operation that has not completed yet.
 pub(crate) fn add<'a>(
     operations: &mut Vec<Operation<'a>>,
     open: &mut HashMap<i64, usize>,

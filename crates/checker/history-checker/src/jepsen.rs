@@ -1,7 +1,6 @@
-//! Judges one history that Jepsen has written, of registers or of list appends.
+//! Checks a single history that Jepsen has written, of registers or of list appends.
 //!
-//! As in Jepsen's checkers, the order of the entries is their order in time, and `:time` is ignored. The whole file must fit one model:
-//! an operation that was left out could hide a violation, or cause one.
+//! As in Jepsen's checkers, the order of the entries is their order in time, and `:time` is ignored. Every operation in the file must fit the same model, since skipping an operation could hide a violation or cause a false one.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,15 +12,15 @@ use crate::{Finding, Tally, Workload, lists, models};
 const EXPECTED: &str =
     "expected :read, :write and :cas of integers, strings or keywords, or :txn of list appends";
 
-/// Returns the kind of a history, its operations and its violations.
+/// Checks a Jepsen history. Returns its kind of workload, the counts of its operations, and its violations.
 ///
 /// # Errors
-/// Why there is no verdict.
-pub fn judge_history(text: &str) -> Result<(Workload, Tally, Vec<Finding>), String> {
+/// Returns the reason if there is no verdict.
+pub fn check_jepsen_history(text: &str) -> Result<(Workload, Tally, Vec<Finding>), String> {
     let (operations, keys) = parse(text)?;
     let (mut tally, mut findings) = (Tally::default(), Findings::default());
     operations.iter().for_each(|operation| tally.add(operation));
-    let first = operations.iter().find(|one| one.is_ok()).ok_or("no operation succeeded")?;
+    let first = operations.iter().find(|operation| operation.is_ok()).ok_or("no operation succeeded")?;
     let workload = if first.function == "txn" { Workload::Appends } else { Workload::Registers };
     if workload == Workload::Appends {
         if keys.iter().any(|key| *key != keys[0]) {
@@ -36,8 +35,8 @@ pub fn judge_history(text: &str) -> Result<(Workload, Tally, Vec<Finding>), Stri
         }
     }
     findings.all.sort_by_key(|finding| finding.time);
-    match findings.doubts.into_iter().next() {
-        Some(doubt) if findings.all.is_empty() => Err(doubt),
+    match findings.undecided_reasons.into_iter().next() {
+        Some(reason) if findings.all.is_empty() => Err(reason),
         _ => Ok((workload, tally, findings.all)),
     }
 }
@@ -54,7 +53,7 @@ fn parse(text: &str) -> Result<(Vec<Operation<'_>>, Vec<Value<'_>>), String> {
                 return Err("expected an entry of Jepsen's history.edn, with a number as :process".to_owned());
             }
         };
-        // Jepsen's file for one of several keys has gaps.
+        // Gaps in `:index` are allowed, since Jepsen's history for one of several keys has them.
         if let Some(index) = map.take("index").unsigned()
             && last_index.replace(index) >= Some(index)
         {
@@ -70,68 +69,68 @@ fn parse(text: &str) -> Result<(Vec<Operation<'_>>, Vec<Value<'_>>), String> {
     Ok((operations, keys))
 }
 
-/// The operations of each register. `jepsen.independent` writes every value as `[key value]`.
+/// Groups the operations by register, and validates their form. The register is named by `:key`, or by values of the form `[key value]`, which `jepsen.independent` writes.
 fn registers<'a>(
     operations: Vec<Operation<'a>>,
     keys: Vec<Value<'a>>,
 ) -> Result<BTreeMap<Value<'a>, Vec<Operation<'a>>>, String> {
     let has_keys = keys.iter().any(|key| *key != Value::Nil);
-    let is_pair = |one: &Operation<'_>| matches!(one.input.list(), Some([_, value]) if one.function != "cas" || !value.is_scalar());
+    let is_pair = |operation: &Operation<'_>| matches!(operation.input.list(), Some([_, value]) if operation.function != "cas" || !value.is_scalar());
     let has_pairs =
         !has_keys && operations.iter().all(is_pair) && !operations.iter().all(Operation::has_version);
     let mut has_versions = None;
     let mut registers = BTreeMap::<_, Vec<_>>::new();
-    for (mut one, mut key) in operations.into_iter().zip(keys) {
-        let (mut input, mut output) = (&one.input, if one.is_ok() { &one.output } else { &one.input });
+    for (mut operation, mut key) in operations.into_iter().zip(keys) {
+        let (mut input, mut output) = (&operation.input, if operation.is_ok() { &operation.output } else { &operation.input });
         if has_pairs {
             match (input.list(), output.list()) {
-                (Some([name, asked]), Some([same, done])) if name == same => {
-                    (key, input, output) = (name.clone(), asked, done)
+                (Some([name, invoked]), Some([same, completed])) if name == same => {
+                    (key, input, output) = (name.clone(), invoked, completed)
                 }
-                _ => return Err(one.unsupported("expected [key value], with the key of the invocation")),
+                _ => return Err(operation.unsupported("expected [key value], with the key of the invocation")),
             }
         }
-        (one.input, one.output) = (input.clone(), output.clone());
-        let is_uniform = *has_versions.get_or_insert(one.has_version()) == one.has_version();
-        let (input, output, _) = one.split_version().filter(|_| is_uniform).ok_or_else(|| {
-            one.unsupported(
+        (operation.input, operation.output) = (input.clone(), output.clone());
+        let is_uniform = *has_versions.get_or_insert(operation.has_version()) == operation.has_version();
+        let (input, output, _) = operation.split_version().filter(|_| is_uniform).ok_or_else(|| {
+            operation.unsupported(
                 "expected [version value] in all operations or in none, with a version in each :ok",
             )
         })?;
-        let fits = match (one.function, input.list()) {
+        let fits = match (operation.function, input.list()) {
             ("read", _) => output.is_scalar() && (*input == Value::Nil || input == output),
             ("write", _) => input.is_scalar() && input == output,
             ("cas", Some([old, new])) => old.is_scalar() && new.is_scalar() && input == output,
             _ => false,
         };
         if !fits || !key.is_scalar() || (key != Value::Nil) != (has_keys || has_pairs) {
-            return Err(one.unsupported(EXPECTED));
+            return Err(operation.unsupported(EXPECTED));
         }
-        registers.entry(key).or_default().push(one);
+        registers.entry(key).or_default().push(operation);
     }
     Ok(registers)
 }
 
-/// A register begins as nil. Many tests set it to 0 without recording that, so a violation must hold for that start too.
+/// Checks one register, whose initial value is nil. Many Jepsen tests set it to 0 without recording that write, so a violation counts only if the history is also invalid when it starts from 0. Returns `None` if an operation is malformed.
 fn check_register(mut operations: Vec<Operation<'_>>, findings: &mut Findings) -> Option<()> {
     let check = |operations: &[Operation<'_>]| {
-        let mut own = Findings { file: findings.file.clone(), ..Findings::default() };
-        models::check(Workload::Registers, operations, &mut own).map(|()| own)
+        let mut register_findings = Findings { file: findings.file.clone(), ..Findings::default() };
+        models::check(Workload::Registers, operations, &mut register_findings).map(|()| register_findings)
     };
-    let mut own = check(&operations)?;
-    if !own.all.is_empty() {
+    let mut register_findings = check(&operations)?;
+    if !register_findings.all.is_empty() {
         let start = Operation { outcome: Outcome::Ok, ..Operation::invoked("write", Value::Int(0)) };
         operations.insert(0, start);
         let from_zero = check(&operations)?;
-        if from_zero.all.is_empty() && from_zero.doubts.is_empty() {
-            own.all.clear();
-            own.doubt(
+        if from_zero.all.is_empty() && from_zero.undecided_reasons.is_empty() {
+            register_findings.all.clear();
+            register_findings.mark_undecided(
                 "the history is linearizable only if the register's initial value was 0; if it was, add a \
                  write of 0 at the start of the history",
             );
         }
     }
-    findings.all.append(&mut own.all);
-    findings.doubts.append(&mut own.doubts);
+    findings.all.append(&mut register_findings.all);
+    findings.undecided_reasons.append(&mut register_findings.undecided_reasons);
     Some(())
 }

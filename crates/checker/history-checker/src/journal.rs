@@ -1,13 +1,13 @@
-//! What happened in a run besides the operations of clients. The lines are those of Jepsen's nemesis.
+//! Parses a run's journal, which records everything except the clients' operations: the settings, the faults, and the exits of servers. Its lines have the format of Jepsen's nemesis operations.
 //!
 //! | `:f` | `:value` |
 //! |---|---|
 //! | `:setup` | a map of the settings |
 //! | `:fault` | `{:name :target :begun :error}`, written when the fault ends |
 //! | `:exit` | `{:node :status :log}` of a server that exited by itself |
-//! | `:allowed-exit` | the same with `:cause`, of a member that was damaged, removed or joining |
-//! | `:damage` | a sentence about a changed file |
-//! | `:doubt`, `:note` | a sentence; a doubt rules out a passing verdict |
+//! | `:allowed-exit` | like `:exit`, with a `:cause`, for a member that was damaged, removed or joining |
+//! | `:damage` | a sentence about a deliberately corrupted file |
+//! | `:doubt`, `:note` | a sentence; `:doubt` is a reason why the run cannot pass, and `:note` is only a remark |
 //! | `:stop` | nil: the clients stop |
 //! | `:end` | the number of lines of each workload, as a map |
 
@@ -16,13 +16,13 @@ use std::collections::BTreeMap;
 use crate::edn::Value;
 use crate::{Workload, history};
 
-/// The file of the journal.
+/// The name of the journal's file in a run's directory.
 pub const JOURNAL: &str = "run.edn";
 
 /// The settings and events of a run.
 #[derive(Debug, Default)]
 pub struct Journal {
-    /// The servers, for people.
+    /// A human-readable description of the servers under test.
     pub subject: String,
     /// The command that repeats the run.
     pub command: String,
@@ -36,7 +36,7 @@ pub struct Journal {
     pub faults: Vec<String>,
     /// The mistakes that the clients made on purpose.
     pub planted: Vec<String>,
-    /// All attempts to inject a fault, by their beginning.
+    /// All attempts to inject a fault, sorted by their start time.
     pub injections: Vec<Injection>,
     /// Servers that exited by themselves.
     pub exits: Vec<Exit>,
@@ -46,36 +46,37 @@ pub struct Journal {
     pub notes: Vec<String>,
     /// When the clients stopped.
     pub stopped: u64,
-    pub(crate) doubts: Vec<String>,
-    /// The number of lines of each of [`Workload::ALL`], if the recorder finished.
+    /// The recorded reasons why the run cannot pass.
+    pub(crate) undecided_reasons: Vec<String>,
+    /// For each workload in [`Workload::ALL`], the number of lines that were recorded. `None` if the recorder did not finish.
     pub(crate) lines: Option<[u64; Workload::ALL.len()]>,
 }
 
-/// One fault.
+/// One attempt to inject a fault.
 #[derive(Debug)]
 pub struct Injection {
-    /// Its kind.
+    /// The name of the fault, as in `--faults`.
     pub name: String,
-    /// What it was applied to.
+    /// The servers or the revision that the fault was applied to.
     pub target: String,
-    /// When it began.
+    /// When the fault began.
     pub begun: u64,
-    /// When it was healed.
+    /// When the fault was healed.
     pub ended: u64,
-    /// Why it did not take effect.
+    /// Why the fault had no effect, or `None` if it took effect.
     pub error: Option<String>,
 }
 
 /// A server that exited by itself.
 #[derive(Debug)]
 pub struct Exit {
-    /// Its name.
+    /// The server's name.
     pub node: String,
     /// When the exit was noticed.
     pub time: u64,
-    /// Its exit status.
+    /// The exit status of the process.
     pub status: String,
-    /// The end of its log.
+    /// The last lines of the server log.
     pub log: String,
 }
 
@@ -83,12 +84,13 @@ impl Journal {
     pub(crate) fn parse(text: &str) -> Self {
         let mut journal = Self::default();
         if let Some(at) = history::lines(text).position(|line| journal.add(line).is_none()) {
-            journal.doubts.push(format!("{JOURNAL}: line {} is invalid", at + 1));
+            journal.undecided_reasons.push(format!("{JOURNAL}: line {} is invalid", at + 1));
         }
         journal.injections.sort_by_key(|injection| injection.begun);
         journal
     }
 
+    /// Applies one line of the journal. Returns `None` if the line is invalid.
     fn add(&mut self, line: &str) -> Option<()> {
         let names = |list: Value<'_>| list.list()?.iter().map(Value::text).collect::<Option<Vec<_>>>();
         let mut map = Value::parse(line)?;
@@ -121,11 +123,11 @@ impl Journal {
             }),
             "allowed-exit" => *self.allowed_exits.entry(value.take("cause").text()?).or_default() += 1,
             "damage" => {}
-            "doubt" => self.doubts.push(value.text()?),
+            "doubt" => self.undecided_reasons.push(value.text()?),
             "note" => self.notes.push(value.text()?),
             "stop" => self.stopped = time,
             "end" => {
-                self.lines = Some(Workload::ALL.map(|one| value.take(one.name()).unsigned().unwrap_or(0)))
+                self.lines = Some(Workload::ALL.map(|workload| value.take(workload.name()).unsigned().unwrap_or(0)))
             }
             _ => return None,
         }

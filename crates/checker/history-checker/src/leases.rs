@@ -1,27 +1,25 @@
-//! A key with a lease stays until its TTL has passed or it is revoked, and then never returns.
+//! Checks that a key with a lease exists until its TTL has passed or the lease is revoked, and never reappears afterwards.
 //!
-//! `:grant key` creates a lease and its key, and `:renew key` renews it. Both return the TTL in seconds. The others are
-//! `:revoke key` and `:read`. A TTL is counted from the invocation of the request to the completion of the read, so delays
-//! cannot cause a violation. Late expiry is allowed, since every election extends all leases.
+//! `:grant key` creates a lease and its key, and `:renew key` renews the lease. Both return the TTL in seconds. The other operations are `:revoke key`, and `:read`, which lists the keys. A lease's lifetime is measured from the invocation of the grant or renewal to the completion of the read that misses the key, so delays cannot cause a false violation. Late expiry is allowed, since every Raft election extends all leases.
 
 use crate::findings::Findings;
 use crate::history::Operation;
 use crate::seconds;
 use crate::set::Elements;
 
-/// The part of a TTL that must pass. The server's clock may be a little faster than the client's.
+/// The fraction of a TTL that must pass before a key may expire. The server's clock may be a little faster than the client's.
 const CLOCK_TOLERANCE: f64 = 0.98;
 
-/// Returns `None` if an operation is malformed.
+/// Checks one round of the workload `leases`. Returns `None` if an operation is malformed.
 pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Option<()> {
     let Elements { reads, present } = Elements::collect(operations, "grant", findings)?;
-    for (key, first) in present {
-        let own = operations.iter().filter(|one| one.input.int() == Some(key));
-        let (revokes, promises): (Vec<_>, Vec<_>) = own.partition(|one| one.function == "revoke");
-        let misses = reads.iter().filter(|(read, found)| first.precedes(read) && !found.contains(&key));
+    for (key, first_seen) in present {
+        let of_key = operations.iter().filter(|operation| operation.input.int() == Some(key));
+        let (revokes, extensions): (Vec<_>, Vec<_>) = of_key.partition(|operation| operation.function == "revoke");
+        let misses = reads.iter().filter(|(read, found)| first_seen.precedes(read) && !found.contains(&key));
         let miss = misses.map(|(read, _)| *read).min_by_key(|read| read.ended);
 
-        let gone = revokes.iter().copied().filter(|one| one.is_ok()).chain(miss).min_by_key(|one| one.ended);
+        let gone = revokes.iter().copied().filter(|operation| operation.is_ok()).chain(miss).min_by_key(|operation| operation.ended);
         if let Some(gone) = gone
             && let Some((read, _)) =
                 reads.iter().find(|(read, found)| gone.precedes(read) && found.contains(&key))
@@ -30,23 +28,23 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
                 "Key {key} was deleted when its lease expired or was revoked, but a later read found it \
                  again."
             );
-            findings.add("lease-returned", reason, vec![read.witness(), gone.witness(), first.witness()]);
+            findings.add("lease-returned", reason, vec![read.witness(), gone.witness(), first_seen.witness()]);
         }
 
-        let Some(miss) = miss.filter(|miss| !revokes.iter().any(|one| one.may_affect(miss))) else {
+        let Some(miss) = miss.filter(|miss| !revokes.iter().any(|operation| operation.may_affect(miss))) else {
             continue;
         };
-        for promise in promises.into_iter().filter(|one| one.is_ok()) {
-            let ttl = promise.output.int()?;
-            let lasted = seconds(miss.ended) - seconds(promise.begun);
+        for extension in extensions.into_iter().filter(|operation| operation.is_ok()) {
+            let ttl = extension.output.int()?;
+            let lasted = seconds(miss.ended) - seconds(extension.begun);
             if lasted < ttl as f64 * CLOCK_TOLERANCE {
                 let when = if lasted < 0.0 { "before" } else { "after" };
-                let verb = if promise.function == "grant" { "granted" } else { "renewed" };
+                let verb = if extension.function == "grant" { "granted" } else { "renewed" };
                 let reason = format!(
                     "Key {key} was gone {:.2} s {when} its lease was {verb} for {ttl} s.",
                     lasted.abs()
                 );
-                findings.add("lease-early", reason, vec![miss.witness(), promise.witness(), first.witness()]);
+                findings.add("lease-early", reason, vec![miss.witness(), extension.witness(), first_seen.witness()]);
                 break;
             }
         }

@@ -1,8 +1,8 @@
-//! Judges a recorded run of `cairn check linearizability`.
+//! Checks a recorded run of `cairn check linearizability`.
 //!
-//! The verdict depends only on the files of the run, so it can be repeated. This crate shares no code with the store or
-//! its client. Clients turn to new keys every few seconds, and each such *round* is a file that is judged alone. That
-//! bounds the time of a search and the memory, however long the run is.
+//! The verdict depends only on the files of the run, so the check can be repeated. This crate shares no code with the server or its client. A *workload* is a kind of client. Its clients move to new keys every few seconds, and each such *round* has a history file that is checked on its own. That bounds the search time and the memory, however long the run is.
+//!
+//! The histories are in Jepsen's format: lines of EDN, where an operation is invoked and then succeeds, fails, or has an unknown outcome. A *finding* is the violation of a named rule, and its *witnesses* are the operations that prove it.
 //!
 //! | file | contents | module |
 //! |---|---|---|
@@ -15,8 +15,7 @@
 //! | `members.edn` | the revision and the hash of each member at the end | `members` |
 //! | `run.edn` | the settings, the faults, and servers that exited | `journal` |
 //!
-//! A rule reports only what no correct server can do, however slow it is. What a run lacks for a verdict is a *doubt*
-//! (`verdict`). `jepsen` judges a single file from another tool by the same models.
+//! A rule reports only what no correct server can do, however slow it is. A run that has no violation but too little evidence is *undecided*, and `verdict` lists the reasons. `jepsen` checks a single file from another tool with the same models.
 
 pub mod edn;
 mod findings;
@@ -38,17 +37,17 @@ mod verdict;
 mod workload;
 
 pub use findings::{Finding, Witness};
-pub use jepsen::judge_history;
+pub use jepsen::check_jepsen_history;
 pub use journal::{Exit, Injection, JOURNAL, Journal};
 pub use members::MEMBERS;
 pub use traffic::{Interval, Latencies, NodeTraffic, Traffic};
-pub use verdict::{Judgment, Tally, Verdict, judge};
+pub use verdict::{CheckedRun, Tally, HistoryVerdict, check_run};
 pub use workload::Workload;
 
-/// All times are nanoseconds since the clients started.
+/// One second. All times in this crate are nanoseconds since the clients started.
 pub const SECOND: u64 = 1_000_000_000;
 
-/// A time in seconds.
+/// Converts nanoseconds to seconds.
 pub fn seconds(time: u64) -> f64 {
     time as f64 / SECOND as f64
 }

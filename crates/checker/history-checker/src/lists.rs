@@ -8,8 +8,7 @@
 //! | the append of the element after them | `2n + 1` |
 //! | an append that was never read | the highest |
 //!
-//! An order explains all reads exactly if the ranks of no list decrease in it. So it is never wrong to place a transaction that has
-//! begun, once no other one is left with a lower rank. The history is valid if this places each before it ends.
+//! An order of the transactions explains all reads if and only if the ranks of each list never decrease in it. The check builds such an order greedily: it *places* a transaction next as soon as that transaction has begun and no other unplaced transaction has a lower rank on one of its lists. The history is valid if every transaction is placed before it ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,9 +16,10 @@ use crate::edn::Value;
 use crate::findings::Findings;
 use crate::history::{Operation, Outcome};
 
+/// The rank of an append that no read has seen.
 const UNREAD: usize = usize::MAX;
 
-/// The rule, the reason, and the indexes of the transactions, the culprit first.
+/// A violation: its rule, its reason, and the indexes of the transactions that prove it, with the culprit first.
 type Proof = (&'static str, String, Vec<usize>);
 
 #[derive(Clone, Copy)]
@@ -30,71 +30,73 @@ enum Step<'a> {
 
 /// The steps of a transaction, each with its key.
 type Steps<'a> = Vec<(&'a Value<'a>, Step<'a>)>;
-/// The same with their ranks.
+/// The rank of each step of a transaction, each with its key.
 type Ranks<'a> = Vec<(&'a Value<'a>, usize)>;
 /// Elements, each with the key of its list.
 type Elements<'a> = BTreeSet<(&'a Value<'a>, &'a Value<'a>)>;
 
-/// Fails if an operation is outside of this model.
+/// Checks a history of list appends. Fails if an operation does not have the expected form.
 pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Result<(), String> {
-    let mut calls: Vec<_> = operations.iter().filter(|one| one.outcome != Outcome::Failed).collect();
-    calls.sort_by_key(|call| call.begun);
-    let (mut all, mut appended) = (Vec::new(), Elements::new());
-    for call in &calls {
+    let mut transactions: Vec<_> = operations.iter().filter(|one| one.outcome != Outcome::Failed).collect();
+    transactions.sort_by_key(|transaction| transaction.begun);
+    let (mut all_steps, mut appended) = (Vec::new(), Elements::new());
+    for transaction in &transactions {
         let expected = "expected a :txn of [:r key list] and [:append key element], completed as invoked";
-        let steps = steps(call).ok_or_else(|| call.unsupported(expected))?;
+        let steps = steps(transaction).ok_or_else(|| transaction.unsupported(expected))?;
         for &(key, step) in &steps {
             if let Step::Append(element) = step
                 && !appended.insert((key, element))
             {
-                return Err(call.unsupported("an element is appended to the same list twice"));
+                return Err(transaction.unsupported("an element is appended to the same list twice"));
             }
         }
-        all.push(steps);
+        all_steps.push(steps);
     }
     if let Err((rule, reason, proof)) =
-        rank(&calls, &all, &appended).and_then(|ranks| place(&calls, &all, &ranks))
+        rank(&transactions, &all_steps, &appended).and_then(|ranks| place(&transactions, &all_steps, &ranks))
     {
-        findings.add(rule, reason, proof.into_iter().map(|at| calls[at].witness()).collect());
+        findings.add(rule, reason, proof.into_iter().map(|at| transactions[at].witness()).collect());
     }
     Ok(())
 }
 
-fn steps<'a>(call: &'a Operation<'a>) -> Option<Steps<'a>> {
-    let asked = call.input.list().filter(|_| call.function == "txn")?;
-    let done = if call.is_ok() { call.output.list()? } else { asked };
+/// Parses the steps of a transaction, without the reads of one that got no response. Returns `None` if it is malformed.
+fn steps<'a>(transaction: &'a Operation<'a>) -> Option<Steps<'a>> {
+    let invoked = transaction.input.list().filter(|_| transaction.function == "txn")?;
+    let completed = if transaction.is_ok() { transaction.output.list()? } else { invoked };
     let mut steps = Vec::new();
-    for (asked, done) in asked.iter().zip(done) {
-        let part @ [function, key, value] = done.list()? else { return None };
+    for (invoked, completed) in invoked.iter().zip(completed) {
+        let part @ [function, key, value] = completed.list()? else { return None };
         match function.keyword().filter(|_| key.is_scalar())? {
-            "append" if asked == done && value.is_scalar() => steps.push((key, Step::Append(value))),
-            "r" if !call.is_ok() => {}
-            "r" if asked.list()?.starts_with(&part[..2]) && value.list()?.iter().all(Value::is_scalar) => {
+            "append" if invoked == completed && value.is_scalar() => steps.push((key, Step::Append(value))),
+            "r" if !transaction.is_ok() => {}
+            "r" if invoked.list()?.starts_with(&part[..2]) && value.list()?.iter().all(Value::is_scalar) => {
                 steps.push((key, Step::Read(value.list()?)));
             }
             _ => return None,
         }
     }
-    (asked.len() == done.len()).then_some(steps)
+    (invoked.len() == completed.len()).then_some(steps)
 }
 
+/// Ranks the steps of all transactions. Fails if the reads contradict each other, the appends, or the order within a transaction.
 fn rank<'a>(
-    calls: &[&Operation<'_>],
-    all: &[Steps<'a>],
+    transactions: &[&Operation<'_>],
+    all_steps: &[Steps<'a>],
     appended: &Elements<'a>,
 ) -> Result<Vec<Ranks<'a>>, Proof> {
     let (mut longest, mut ranks) = (BTreeMap::new(), BTreeMap::new());
-    for (at, steps) in all.iter().enumerate() {
-        let client = calls[at].process;
+    for (at, steps) in all_steps.iter().enumerate() {
+        let client = transactions[at].process;
         for &(key, step) in steps {
             let Step::Read(list) = step else { continue };
-            let (reader, known) = longest.entry(key).or_insert((at, &list[..0]));
-            if let Some((one, other)) = list.iter().zip(*known).find(|(one, other)| one != other) {
+            let (reader, longest_list) = longest.entry(key).or_insert((at, &list[..0]));
+            if let Some((one, other)) = list.iter().zip(*longest_list).find(|(one, other)| one != other) {
                 let reason =
                     format!("Client {client} read {one} in list {key}, where another read has {other}.");
                 return Err(("not-linearizable", reason, vec![at, *reader]));
             }
-            for (index, element) in list.iter().enumerate().skip(known.len()) {
+            for (index, element) in list.iter().enumerate().skip(longest_list.len()) {
                 if !appended.contains(&(key, element))
                     || ranks.insert((key, element), 2 * index + 1).is_some()
                 {
@@ -103,27 +105,27 @@ fn rank<'a>(
                     );
                     return Err(("phantom", reason, vec![at]));
                 }
-                (*reader, *known) = (at, list);
+                (*reader, *longest_list) = (at, list);
             }
         }
     }
-    let ranked = all.iter().enumerate().map(|(at, steps)| {
-        let own = Ranks::from_iter(steps.iter().map(|&(key, step)| match step {
+    let ranked = all_steps.iter().enumerate().map(|(at, steps)| {
+        let step_ranks = Ranks::from_iter(steps.iter().map(|&(key, step)| match step {
             Step::Read(list) => (key, 2 * list.len()),
             Step::Append(element) => (key, ranks.get(&(key, element)).copied().unwrap_or(UNREAD)),
         }));
-        // Nothing shows that it took effect.
-        if !calls[at].is_ok() && own.iter().all(|(_, rank)| *rank == UNREAD) {
+        // A transaction with an unknown outcome is left out if no read shows that it took effect.
+        if !transactions[at].is_ok() && step_ranks.iter().all(|(_, rank)| *rank == UNREAD) {
             return Ok(Vec::new());
         }
         let mut last = BTreeMap::new();
-        if let Some((key, _)) = own.iter().find(|&&(key, rank)| last.insert(key, rank) > Some(rank)) {
-            let client = calls[at].process;
+        if let Some((key, _)) = step_ranks.iter().find(|&&(key, rank)| last.insert(key, rank) > Some(rank)) {
+            let client = transactions[at].process;
             let reason =
                 format!("List {key} contradicts the order of the steps in a transaction of client {client}.");
             return Err(("not-linearizable", reason, vec![at, longest[key].0]));
         }
-        Ok(own)
+        Ok(step_ranks)
     });
     ranked.collect()
 }
@@ -132,7 +134,7 @@ fn rank<'a>(
 struct Unplaced<'a>(BTreeSet<(&'a Value<'a>, usize, usize)>);
 
 impl<'a> Unplaced<'a> {
-    /// The other transactions that must precede `at`, each with its rank and the index of the step that has to wait.
+    /// The unplaced steps of other transactions that must precede the transaction `at`. Each item has the other transaction, the rank of its step, and the index of the step of `at` that must wait.
     fn before(&self, at: usize, ranks: &[Ranks<'a>]) -> impl Iterator<Item = (usize, usize, usize)> {
         let lower = ranks[at].iter().enumerate().flat_map(|(step, &(key, rank))| {
             self.0.range((key, 0, 0)..(key, rank, 0)).map(move |&(_, rank, other)| (other, rank, step))
@@ -141,33 +143,34 @@ impl<'a> Unplaced<'a> {
     }
 }
 
-fn place(calls: &[&Operation<'_>], all: &[Steps<'_>], ranks: &[Ranks<'_>]) -> Result<(), Proof> {
+/// Places the transactions as the module's header describes. Fails with a stale read or a dependency cycle if one cannot be placed before it ends.
+fn place(transactions: &[&Operation<'_>], all_steps: &[Steps<'_>], ranks: &[Ranks<'_>]) -> Result<(), Proof> {
     let steps = |at: usize| ranks[at].iter().map(move |&(key, rank)| (key, rank, at));
-    let mut unplaced = Unplaced((0..calls.len()).flat_map(steps).collect());
+    let mut unplaced = Unplaced((0..transactions.len()).flat_map(steps).collect());
     let mut waiting = Vec::new();
-    let late = (0..calls.len()).find_map(|begun| {
+    let late = (0..transactions.len()).find_map(|begun| {
         waiting.push(begun);
         while let Some(ready) = waiting.iter().position(|&at| unplaced.before(at, ranks).next().is_none()) {
             steps(waiting.remove(ready)).for_each(|step| _ = unplaced.0.remove(&step));
         }
-        waiting.iter().copied().find(|&at| calls.get(begun + 1).is_none_or(|next| calls[at].precedes(next)))
+        waiting.iter().copied().find(|&at| transactions.get(begun + 1).is_none_or(|next| transactions[at].precedes(next)))
     });
     let Some(late) = late else { return Ok(()) };
     let stale = unplaced
         .before(late, ranks)
-        .find(|&(at, rank, _)| rank.is_multiple_of(2) && calls[late].precedes(calls[at]));
+        .find(|&(at, rank, _)| rank.is_multiple_of(2) && transactions[late].precedes(transactions[at]));
     if let Some((read, _, step)) = stale
-        && let (_, Step::Append(element) | Step::Read([.., element])) = all[late][step]
+        && let (_, Step::Append(element) | Step::Read([.., element])) = all_steps[late][step]
     {
         let reason = format!(
             "Client {} read a list without {element}, which had been appended before the transaction began.",
-            calls[read].process
+            transactions[read].process
         );
         return Err(("stale-list", reason, vec![read, late]));
     }
-    // Each waits for another one, until one repeats or began after the first had ended.
+    // Every unplaced transaction waits for another. Follow that chain from `late`, until a transaction repeats or one began after `late` had ended.
     let (mut cycle, mut last) = (vec![late], late);
-    while !calls[late].precedes(calls[last])
+    while !transactions[late].precedes(transactions[last])
         && let Some((next, ..)) = unplaced.before(last, ranks).max()
     {
         if let Some(start) = cycle.iter().position(|&at| at == next) {

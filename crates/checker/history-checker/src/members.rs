@@ -1,29 +1,28 @@
-//! At the end, all members have the same data.
+//! Checks that all members have the same data at the end of a run.
 //!
-//! The recorder writes a key, and each `:compare revision` then asks one member at which revision it has that key. The
-//! result is `[revision]`, or `[revision compacted hash]` with the member's `HashKV`. Other clients may write meanwhile.
+//! The test writes a marker key. Each operation `:compare revision` has the revision of that write, and queries one member for the revision at which it has the key. The result is `[revision]`, or `[revision compacted hash]` with the member's `HashKV`. Other clients may write meanwhile. One marker with its comparisons is an *attempt*.
 
 use crate::Witness;
 use crate::findings::Findings;
 use crate::history::Operation;
 
-/// The file of the comparison.
+/// The name of the history file with the comparisons.
 pub const MEMBERS: &str = "members.edn";
 
 /// Returns how many members have the same hash in the last attempt, or `None` if an operation is malformed.
 pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Option<usize> {
     let mut agreeing = 0;
-    for attempt in operations.chunk_by(|one, next| one.input == next.input) {
+    for attempt in operations.chunk_by(|operation, next| operation.input == next.input) {
         let written = attempt[0].input.int()?;
-        let answered = attempt.iter().filter(|one| one.is_ok());
-        let states: Vec<_> = answered.map(|one| Some((one, one.output.ints()?))).collect::<Option<_>>()?;
+        let succeeded = attempt.iter().filter(|operation| operation.is_ok());
+        let states: Vec<_> = succeeded.map(|operation| Some((operation, operation.output.ints()?))).collect::<Option<_>>()?;
         agreeing = 0;
-        for (one, state) in &states {
+        for (operation, state) in &states {
             let revision = *state.first()?;
             let others = states.iter().filter(|(_, other)| other != state);
             let witnesses = others.map(|(other, state)| witness(other, state));
-            let witnesses = [witness(one, state)].into_iter().chain(witnesses).collect();
-            // Hashes are comparable only between the same two revisions.
+            let witnesses = [witness(operation, state)].into_iter().chain(witnesses).collect();
+            // Two hashes are comparable only if they have the same revision and the same compacted revision.
             let comparable =
                 states.iter().filter(|(_, other)| state.len() == 3 && other.starts_with(&state[..2]));
             let (same, different): (Vec<_>, Vec<_>) = comparable.partition(|(_, other)| other == state);
@@ -35,11 +34,11 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
                     format!("has that write at revision {revision}")
                 };
                 let reason =
-                    format!("The last write was acknowledged at revision {written}, but {} {has}.", one.node);
+                    format!("The last write was acknowledged at revision {written}, but {} {has}.", operation.node);
                 findings.add("members-differ", reason, witnesses);
             } else if let Some((other, _)) = different.first().filter(|_| same.len() <= different.len()) {
                 let reason =
-                    format!("{} and {} have different hashes at revision {revision}.", one.node, other.node);
+                    format!("{} and {} have different hashes at revision {revision}.", operation.node, other.node);
                 findings.add("members-differ", reason, witnesses);
             }
         }

@@ -1,14 +1,14 @@
-//! Registers, locks and elections, as models for the search. They use no revisions from headers.
+//! Checks the workloads `registers`, `locks` and `elections`, by searching for a linearizable order of their operations. The models do not use the revisions in response headers.
 //!
-//! Each operation is a few [`Step`]s on four numbers.
+//! The state of a model is four numbers. Each operation is compiled to a [`Call`]: a few [`Step`]s that test or set those numbers.
 //!
 //! | workload | operations |
 //! |---|---|
 //! | registers | `:read`, `:write` (nil deletes), `:cas [old new]`; optionally with versions, which count the writes |
 //! | locks | `:acquire` returns a token, `:write [token value]`, `:release token`, `:read` |
-//! | elections | the same with `:campaign value` and `:resign`, and `:proclaim [token value]`, `:leader` |
+//! | elections | like locks, with `:campaign value` and `:resign` to acquire and release; also `:proclaim [token value]`, `:leader` |
 //!
-//! A lease can expire at any time, so a refused write under a token is always right.
+//! A token is the fencing token of a holder. Its lease can expire at any time, so the refusal of a write with a token is never a violation.
 
 mod explain;
 
@@ -24,27 +24,33 @@ use crate::history::{Operation, Outcome};
 
 type State = [i64; 4];
 
+/// Represents nil in a slot of the state.
 const NIL: i64 = i64::MIN;
-/// The places in the state of a register, a lock or an election.
+/// The slot of [`State`] with the value of the register, or of the key that the holder writes.
 const VALUE: usize = 0;
+/// The slot with the latest holder's token.
 const TOKEN: usize = 1;
+/// The slot with a register's version. Registers have no token, so the two share a slot.
 const VERSION: usize = 1;
+/// The slot that is nil until the latest holder releases its token.
 const RELEASED: usize = 2;
+/// The slot with the value that an election's leader has last proclaimed.
 const PROCLAIMED: usize = 3;
 
-/// What each call adds to the limit of the search, so that length alone does not exhaust it.
+/// The search steps that each call adds to the limit, so that a long but easy history does not exhaust it.
 const STEPS_PER_CALL: usize = 50;
-/// A short proof is sought for so many calls. Each attempt reads the whole history.
+/// After a failed search, at most this many calls are examined for a short proof. Each examination reads the whole history.
 const MAX_SUSPECTS: usize = 2_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Step {
+    /// Requires that a slot has this value.
     Expect(usize, i64),
     Set(usize, i64),
-    /// Each holder has a larger token than the last, even if it never learned it.
+    /// Starts a new holder, whose token must exceed the previous one. The token is `None` if the client never learned it.
     Acquire(Option<i64>),
     Release(i64),
-    /// Adds the number of writes to the version, and compares the sum if that is known.
+    /// Adds the number of writes, 0 or 1, to the version. The sum must equal the version in the response, if there was one.
     Count(i64, Option<i64>),
 }
 
@@ -60,34 +66,34 @@ impl Call<'_> {
 
     fn written(&self) -> impl Iterator<Item = (usize, i64)> {
         self.steps.iter().filter_map(|step| match *step {
-            Step::Set(place, value) => Some((place, value)),
+            Step::Set(slot, value) => Some((slot, value)),
             _ => None,
         })
     }
 
     fn observed(&self) -> impl Iterator<Item = (usize, i64)> {
         self.steps.iter().filter_map(|step| match *step {
-            Step::Expect(place, value) => Some((place, value)),
+            Step::Expect(slot, value) => Some((slot, value)),
             _ => None,
         })
     }
 }
 
-/// Returns `None` if an operation is malformed.
+/// Checks one round of a workload. Returns `None` if an operation is malformed.
 pub(crate) fn check(workload: Workload, operations: &[Operation<'_>], findings: &mut Findings) -> Option<()> {
     let relevant =
-        operations.iter().filter(|one| one.outcome != Outcome::Failed && one.function != "observe");
-    let mut calls: Vec<Call<'_>> = relevant.map(|one| compile(workload, one)).collect::<Option<_>>()?;
-    // A write with an unknown outcome that no operation observed explains nothing, but doubles the search. A version observes all.
+        operations.iter().filter(|operation| operation.outcome != Outcome::Failed && operation.function != "observe");
+    let mut calls: Vec<Call<'_>> = relevant.map(|operation| compile(workload, operation)).collect::<Option<_>>()?;
+    // A write with an unknown outcome is dropped if no operation observed its value: it explains nothing, but doubles the search. Writes to a versioned register stay, because the version counts them all.
     let observed: HashSet<_> = calls.iter().flat_map(Call::observed).collect();
     calls.retain(|call| {
         call.operation.is_ok()
             || (call.operation.has_version() && call.operation.is_write())
             || call.written().any(|value| observed.contains(&value))
     });
-    let taken = calls.iter().filter(|call| call.operation.is_write()).filter_map(Call::version).collect();
-    let last = calls.iter().filter_map(Call::version).max().unwrap_or(0);
-    let Err(error) = search(&Calls { all: &calls, taken, last }, MAX_STEPS + STEPS_PER_CALL * calls.len())
+    let acknowledged_versions = calls.iter().filter(|call| call.operation.is_write()).filter_map(Call::version).collect();
+    let highest_version = calls.iter().filter_map(Call::version).max().unwrap_or(0);
+    let Err(error) = search(&Calls { all: &calls, acknowledged_versions, highest_version }, MAX_STEPS + STEPS_PER_CALL * calls.len())
     else {
         return Some(());
     };
@@ -110,6 +116,7 @@ pub(crate) fn check(workload: Workload, operations: &[Operation<'_>], findings: 
     Some(())
 }
 
+/// Translates an operation into steps. Returns `None` if it is malformed.
 fn compile<'a>(workload: Workload, operation: &'a Operation<'a>) -> Option<Call<'a>> {
     use Step::{Acquire, Expect, Release, Set};
     let (input, output, version) = operation.split_version()?;
@@ -128,8 +135,8 @@ fn compile<'a>(workload: Workload, operation: &'a Operation<'a>) -> Option<Call<
         (_, "leader") => vec![Expect(RELEASED, NIL), Expect(PROCLAIMED, number(output)?)],
         (_, function @ ("write" | "proclaim")) => {
             let [token, value] = input.tuple()?;
-            let place = if function == "write" { VALUE } else { PROCLAIMED };
-            vec![Expect(TOKEN, token), Expect(RELEASED, NIL), Set(place, value)]
+            let slot = if function == "write" { VALUE } else { PROCLAIMED };
+            vec![Expect(TOKEN, token), Expect(RELEASED, NIL), Set(slot, value)]
         }
         _ => return None,
     };
@@ -137,7 +144,7 @@ fn compile<'a>(workload: Workload, operation: &'a Operation<'a>) -> Option<Call<
     Some(Call { operation, steps })
 }
 
-/// A value in the state. Strings and keywords are represented by their hashes.
+/// Converts a scalar to its number in the state. Strings and keywords are represented by their hashes.
 fn number(value: &Value<'_>) -> Option<i64> {
     match *value {
         Value::Nil => Some(NIL),
@@ -152,9 +159,10 @@ fn number(value: &Value<'_>) -> Option<i64> {
 
 struct Calls<'a> {
     all: &'a [Call<'a>],
-    /// The versions of acknowledged writes, and the last version that was seen. Other writes matter only in the gaps.
-    taken: HashSet<i64>,
-    last: i64,
+    /// The versions that acknowledged writes created. A write with an unknown outcome can only have created another version.
+    acknowledged_versions: HashSet<i64>,
+    /// The highest version in any response. A write with an unknown outcome that would exceed it is irrelevant.
+    highest_version: i64,
 }
 
 impl Model for Calls<'_> {
@@ -167,7 +175,7 @@ impl Model for Calls<'_> {
             id,
             begun: operation.begun,
             ended: operation.is_ok().then_some(operation.ended),
-            // A read that fits is never a wrong choice. Writes mostly take effect in the order of their responses.
+            // `revision` only sets the order in which calls are tried. Reads come first, since placing a read that fits is never wrong. Writes follow in the order of their responses, in which they mostly take effect.
             revision: operation.is_ok().then(|| if operation.is_write() { operation.line as i64 } else { 0 }),
             equivalent: *effects.entry(steps).or_insert(id),
         });
@@ -182,9 +190,9 @@ impl Model for Calls<'_> {
         let mut state = *state;
         for step in &self.all[call].steps {
             match *step {
-                Step::Expect(place, value) if state[place] != value => return vec![],
+                Step::Expect(slot, value) if state[slot] != value => return vec![],
                 Step::Acquire(Some(token)) if token <= state[TOKEN] => return vec![],
-                Step::Set(place, value) => state[place] = value,
+                Step::Set(slot, value) => state[slot] = value,
                 Step::Acquire(token) => {
                     state[TOKEN] = token.unwrap_or(state[TOKEN].saturating_add(1));
                     state[RELEASED] = NIL;
@@ -192,7 +200,7 @@ impl Model for Calls<'_> {
                 Step::Release(token) if token == state[TOKEN] => state[RELEASED] = token,
                 Step::Count(writes, known) => {
                     let version = state[VERSION].max(0) + writes;
-                    let is_gap = version <= self.last && !self.taken.contains(&version);
+                    let is_gap = version <= self.highest_version && !self.acknowledged_versions.contains(&version);
                     if !known.map_or(is_gap, |known| known == version) {
                         return vec![];
                     }

@@ -1,41 +1,41 @@
-//! Observers of an election may be late, and may miss a leader. But they see only what leaders proclaimed, in order.
+//! Checks that the observers of an election see only values that leaders proclaimed, and see them in order. An observer may lag, and may miss a leader.
 //!
-//! `:observe` returns `[token value]` pairs. Tokens grow from leader to leader, and values within a tenure.
+//! `:observe` returns `[token value]` pairs, where the token identifies the leader. Tokens increase from leader to leader, and each leader proclaims increasing values.
 
 use std::collections::HashMap;
 
 use crate::findings::Findings;
 use crate::history::{Operation, Outcome};
 
-/// Returns `None` if an operation is malformed.
+/// Checks the observers in one round of the workload `elections`. Returns `None` if an operation is malformed.
 pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Option<()> {
-    // The token of each value, if its leader learned it.
+    // Maps each proclaimed value to its leader's token, which is `None` if the campaign got no response.
     let mut tokens = HashMap::new();
-    for one in operations.iter().filter(|one| one.outcome != Outcome::Failed) {
-        if one.function == "campaign" {
-            tokens.insert(one.input.int()?, one.output.int().filter(|_| one.is_ok()));
-        } else if one.function == "proclaim" {
-            let [token, value] = one.input.tuple()?;
+    for operation in operations.iter().filter(|operation| operation.outcome != Outcome::Failed) {
+        if operation.function == "campaign" {
+            tokens.insert(operation.input.int()?, operation.output.int().filter(|_| operation.is_ok()));
+        } else if operation.function == "proclaim" {
+            let [token, value] = operation.input.tuple()?;
             tokens.insert(value, Some(token));
         }
     }
-    let mut last = HashMap::new();
-    for one in operations.iter().filter(|one| one.function == "observe" && one.is_ok()) {
-        for pair in one.output.list()? {
+    let mut last_observed = HashMap::new();
+    for operation in operations.iter().filter(|operation| operation.function == "observe" && operation.is_ok()) {
+        for pair in operation.output.list()? {
             let [token, value] = pair.tuple()?;
-            let saw = format!("Client {} observed the value {value} of leader {token}", one.process);
+            let saw = format!("Client {} observed the value {value} of leader {token}", operation.process);
             if !tokens.get(&value).is_some_and(|known| known.is_none_or(|known| known == token)) {
                 findings.add(
                     "phantom",
                     format!("{saw}, which that leader never proclaimed."),
-                    vec![one.witness()],
+                    vec![operation.witness()],
                 );
             }
-            if let Some((before, earlier)) = last.insert(one.process, ((token, value), one))
+            if let Some((before, earlier)) = last_observed.insert(operation.process, ((token, value), operation))
                 && before > (token, value)
             {
                 let reason = format!("{saw} after the later value {} of leader {}.", before.1, before.0);
-                findings.add("observer-order", reason, vec![one.witness(), earlier.witness()]);
+                findings.add("observer-order", reason, vec![operation.witness(), earlier.witness()]);
             }
         }
     }

@@ -1,6 +1,6 @@
-//! All responses describe one sequence of changes, and its revisions agree with real time.
+//! Checks the workloads `watches` and `kubernetes`: all responses must describe one sequence of changes, whose revisions agree with real time.
 //!
-//! A *change* is `[revision key value]`, with nil for a deletion. If it was read, its create revision and version follow.
+//! A *change* is `[revision key value]`, with nil as the value of a deletion. A change from a read or a watch also has the key's create revision and version.
 //!
 //! | operation | returns |
 //! |---|---|
@@ -9,8 +9,7 @@
 //! | `:read` | `[revision changes]`: all keys at that revision |
 //! | `:watch revision` | what follows that revision; see `watches` |
 //!
-//! No member is trusted: the sequence is put together from what any client saw. Rules with short proofs run first. If
-//! they find nothing, the search checks writes and current reads against the full model of keys (`order`).
+//! No member is trusted: the sequence is assembled from what all clients saw. Rules with short proofs run first. If they find nothing, `order` searches for a linearizable order of the writes and current reads.
 
 mod order;
 mod watches;
@@ -53,11 +52,11 @@ impl fmt::Display for Change {
 /// An operation other than a watch.
 struct Access<'a> {
     operation: &'a Operation<'a>,
-    /// The keys and values that it asks to write.
+    /// The keys and values that the request writes. A value of `None` is a deletion.
     writes: Vec<(i64, Option<i64>)>,
     /// The mod revision that an update expects.
     expected: Option<i64>,
-    /// The revision at which it read `changes`; `None` if it wrote them.
+    /// The revision at which the operation read `changes`, or `None` if it wrote them.
     read_at: Option<i64>,
     changes: Vec<Change>,
 }
@@ -115,13 +114,14 @@ struct Sequence<'a> {
     changes: BTreeMap<(i64, i64), Report<'a>>,
     /// By key and value.
     puts: HashMap<(i64, i64), Report<'a>>,
-    /// The requests for each key and value.
+    /// The operations that tried to write each pair of key and value.
     requests: HashMap<(i64, Option<i64>), Vec<&'a Access<'a>>>,
     /// The revisions of each key.
     keys: BTreeMap<i64, BTreeSet<i64>>,
 }
 
 impl<'a> Sequence<'a> {
+    /// Adds a reported change to the sequence, and records a violation if it contradicts an earlier report.
     fn learn(&mut self, new: Report<'a>, findings: &mut Findings) {
         let Change { revision, key, value, lineage } = new.change;
         let at_revision = self.changes.get(&(revision, key));
@@ -153,7 +153,7 @@ impl<'a> Sequence<'a> {
         findings.add("diverged", reason, vec![new.witness(), known.witness()]);
     }
 
-    /// A change that no writer reported comes from a write with an unknown outcome.
+    /// Checks that a newly reported change has a source: a write that succeeded at its revision, or a write with an unknown outcome.
     fn check_origin(&self, new: Report<'a>, findings: &mut Findings) {
         let Report { change, by } = new;
         let requests = self.requests(change.key, change.value);
@@ -184,7 +184,7 @@ impl<'a> Sequence<'a> {
         self.requests.get(&(key, value)).map_or(&[], Vec::as_slice)
     }
 
-    /// `by` found this version of a key at a revision, which must be the last change up to there.
+    /// Checks that `found`, which the operation `by` saw for `key` at the revision `at`, is the key's last change up to that revision.
     fn check_version(
         &self,
         by: &Operation<'_>,
@@ -230,7 +230,7 @@ impl<'a> Sequence<'a> {
     }
 }
 
-/// Returns the number of watch events, or `None` if an operation is malformed.
+/// Checks one round. Returns the number of watch events, or `None` if an operation is malformed.
 pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Option<usize> {
     let before = findings.count();
     let (watches, accesses): (Vec<_>, Vec<_>) = operations.iter().partition(|one| one.function == "watch");
@@ -259,10 +259,10 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
     Some(watches.iter().map(watches::Watch::events).sum())
 }
 
-/// A request has at least the revision of every earlier response, and a write has a higher one.
+/// Checks that each response has at least the revision of every response that preceded its request, and that a write has a higher one.
 fn check_real_time(accesses: &[Access<'_>], findings: &mut Findings) {
-    let answered = accesses.iter().filter(|one| one.operation.is_ok());
-    let by_begin: Vec<_> = answered.filter_map(|one| Some((one, one.operation.revision?))).collect();
+    let succeeded = accesses.iter().filter(|one| one.operation.is_ok());
+    let by_begin: Vec<_> = succeeded.filter_map(|one| Some((one, one.operation.revision?))).collect();
     let mut by_end: Vec<_> = by_begin.iter().map(|(one, revision)| (one.operation, *revision)).collect();
     by_end.sort_by_key(|(one, _)| one.ended);
     let mut ended = by_end.into_iter().peekable();

@@ -1,4 +1,4 @@
-//! Jepsen's set: an element that was acknowledged or read is in every later read, and no other element is in any.
+//! Checks the workload `set`, as Jepsen does: an element that was acknowledged or read must be in every later read, and no read may have an element that was never added.
 //!
 //! The operations are `:add element`, `:read`, and one `:final-read` after the last fault.
 
@@ -15,18 +15,18 @@ pub(crate) struct Elements<'a> {
 }
 
 impl<'a> Elements<'a> {
-    /// `add` is the function that creates elements. Reports those that it did not create.
+    /// Collects the reads and the elements, and reports each element that was read but never added. `add` is the `:f` of the operations that add elements. Returns `None` if an operation is malformed.
     pub(crate) fn collect(
         operations: &'a [Operation<'a>],
         add: &str,
         findings: &mut Findings,
     ) -> Option<Self> {
-        let adds = operations.iter().filter(|one| one.function == add);
-        let adds: BTreeMap<_, _> = adds.map(|one| Some((one.input.int()?, one))).collect::<Option<_>>()?;
+        let adds = operations.iter().filter(|operation| operation.function == add);
+        let adds: BTreeMap<_, _> = adds.map(|operation| Some((operation.input.int()?, operation))).collect::<Option<_>>()?;
         let mut present = adds.clone();
         present.retain(|_, add| add.is_ok());
         let mut reads = Vec::new();
-        for read in operations.iter().filter(|one| one.is_ok() && one.function.ends_with("read")) {
+        for read in operations.iter().filter(|operation| operation.is_ok() && operation.function.ends_with("read")) {
             let found = BTreeSet::from_iter(read.output.ints()?);
             for &element in &found {
                 let add = adds.get(&element).copied();
@@ -48,14 +48,14 @@ impl<'a> Elements<'a> {
     }
 }
 
-/// Returns `None` if an operation is malformed.
+/// Checks one round of the workload `set`. Returns `None` if an operation is malformed.
 pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Option<()> {
     let Elements { reads, present } = Elements::collect(operations, "add", findings)?;
     for (element, first) in present {
         let missed = reads.iter().find(|(read, found)| first.precedes(read) && !found.contains(&element));
         let Some((read, _)) = missed else { continue };
         let is_lost =
-            reads.iter().any(|(one, found)| one.function == "final-read" && !found.contains(&element));
+            reads.iter().any(|(operation, found)| operation.function == "final-read" && !found.contains(&element));
         let (rule, end) =
             if is_lost { ("lost-write", ", and the final read lacks it") } else { ("stale-set", "") };
         let reason = format!(

@@ -5,7 +5,7 @@ use linearizability::search::SearchError;
 use crate::edn::{Value, string};
 use crate::findings::Findings;
 use crate::{
-    JOURNAL, MEMBERS, SECOND, Tally, Traffic, Verdict, Workload, history, judge, judge_history, members,
+    JOURNAL, MEMBERS, SECOND, Tally, Traffic, HistoryVerdict, Workload, history, check_run, check_jepsen_history, members,
     verdict,
 };
 
@@ -52,7 +52,7 @@ fn expect(workload: Workload, start: &str, cases: &str) {
 }
 
 #[test]
-fn a_register_has_its_last_value() {
+fn a_register_read_must_return_the_last_written_value() {
     let cases = "read nil > 1; cas [1 2] > ok; write nil > ok; read nil > nil |
         ~write 2 > ok; read nil > 1; read nil > 2 |
         write 2 > ?; write 3 > ok; read nil > 3; read nil > 2 |
@@ -109,7 +109,7 @@ fn transactions_take_effect_at_their_revisions() {
 }
 
 #[test]
-fn only_the_holder_writes() {
+fn a_write_with_a_stale_fencing_token_is_a_violation() {
     let cases = "write [10 3] > ok; campaign 4 > 12; write [10 5] > !; read nil > 3; leader nil > 4 |
         campaign 3 > ?; leader nil > 3; observe nil > [[10 1] [10 2] [12 3]] |
         resign 10 > ?; write [10 3] > ok |
@@ -123,7 +123,7 @@ fn only_the_holder_writes() {
 }
 
 #[test]
-fn a_set_loses_nothing() {
+fn a_lost_set_element_is_a_violation() {
     let cases = "read nil > [1]; final-read nil > [1 2] |
         ~read nil > [1]; add 3 > ok; final-read nil > [1 3] |
         read nil > []; final-read nil > [1] | stale-set
@@ -208,7 +208,7 @@ fn hashes_are_compared_only_between_the_same_revisions() {
 }
 
 #[test]
-fn a_run_that_shows_too_little_never_passes() {
+fn a_run_with_too_little_evidence_is_undecided() {
     let journal = r#"{:time 0 :f :setup :value {:subject "" :command "" :servers 1 :workloads ["registers"] :faults ["kill"] :planted []}}
         {:time 2 :f :fault :value {:name "kill" :target "m1" :begun 1}}
         {:time 30000000000 :f :stop}
@@ -219,7 +219,7 @@ fn a_run_that_shows_too_little_never_passes() {
         (MEMBERS, &edn("compare 9 > [9 2 7]")),
         ("registers/0.edn", &edn(&pairs.join("; "))),
     ];
-    for (old, new, doubt) in [
+    for (old, new, reason) in [
         ("", "", ""),
         (":f :stop", r#":f :allowed-exit :value {:node "m1" :cause "damaged"}"#, ""),
         (files[1].1, "", "were not compared"),
@@ -239,14 +239,14 @@ fn a_run_that_shows_too_little_never_passes() {
         for (name, text) in files {
             std::fs::write(directory.path().join(name), text.replace(old, new)).unwrap();
         }
-        let judgment = judge(directory.path(), None).unwrap();
-        let expected = if doubt.is_empty() { Verdict::Valid } else { Verdict::Unknown };
-        assert_eq!(judgment.verdict, expected, "{new}: {:?}", judgment.doubts);
-        assert!(judgment.doubts.concat().contains(doubt), "{new}: {:?}", judgment.doubts);
+        let checked_run = check_run(directory.path(), None).unwrap();
+        let expected = if reason.is_empty() { HistoryVerdict::Valid } else { HistoryVerdict::Unknown };
+        assert_eq!(checked_run.verdict, expected, "{new}: {:?}", checked_run.undecided_reasons);
+        assert!(checked_run.undecided_reasons.concat().contains(reason), "{new}: {:?}", checked_run.undecided_reasons);
     }
     let mut findings = Findings::default();
     findings.add_search(SearchError::OutOfSteps(1), &[]);
-    assert_eq!((findings.count(), findings.doubts.len()), (0, 1));
+    assert_eq!((findings.count(), findings.undecided_reasons.len()), (0, 1));
 }
 
 #[test]
@@ -272,7 +272,7 @@ fn each_member_has_its_latency_and_those_without_reads_are_named() {
         let text = text.replace(":fail", ":fail, :error \"late\"");
         std::fs::write(directory.path().join(format!("leases/{node}.edn")), text).unwrap();
     }
-    let traffic = judge(directory.path(), None).unwrap().traffic;
+    let traffic = check_run(directory.path(), None).unwrap().traffic;
     assert_eq!(traffic.without_reads(), ["m2", "m3"]);
     let [m1, m2] = ["m1", "m2"].map(|name| &traffic.nodes[name]);
     assert_eq!(
@@ -285,7 +285,7 @@ fn each_member_has_its_latency_and_those_without_reads_are_named() {
 }
 
 #[test]
-fn strings_survive_and_damaged_lines_are_rejected() {
+fn edn_strings_round_trip_and_corrupt_lines_are_rejected() {
     let text = "a \"b\" \\n \\\n é\\";
     assert_eq!(Value::parse(&string(text)).unwrap().text().unwrap(), text);
     for line in ["", "[1", "[1}", "1 2", "{1}", "#_1", "\\", "\"\\", &"[".repeat(100_000)] {
@@ -295,7 +295,7 @@ fn strings_survive_and_damaged_lines_are_rejected() {
 
 /// `valid`, the first broken rule, or the reason for no verdict.
 fn result(text: &str) -> String {
-    judge_history(text)
+    check_jepsen_history(text)
         .map_or_else(|why| why, |(.., all)| all.first().map_or("valid", |one| one.rule).to_owned())
 }
 
@@ -350,14 +350,14 @@ fn a_single_history_is_read_as_clojure_prints_it() {
     let list = format!("({text})");
     for text in [text, &list, &format!("[{}] ; end", text.replace('\n', "\r\n\t"))] {
         assert_eq!(result(text), "valid");
-        let (.., findings) = judge_history(&text.replace("1N", "2")).unwrap();
+        let (.., findings) = check_jepsen_history(&text.replace("1N", "2")).unwrap();
         assert_eq!(findings[0].witnesses[0].line, 6);
     }
-    assert!((0..list.len()).all(|end| judge_history(&list[..end]).is_err()));
+    assert!((0..list.len()).all(|end| check_jepsen_history(&list[..end]).is_err()));
 }
 
 #[test]
 fn two_values_of_one_version_are_named() {
     let text = edn("write [nil 4] > ?; write [nil 5] > [1 5]; read [nil nil] > [1 4]");
-    assert!(format!("{:?}", judge_history(&text).unwrap().2).contains("Version 1 has two values"));
+    assert!(format!("{:?}", check_jepsen_history(&text).unwrap().2).contains("Version 1 has two values"));
 }

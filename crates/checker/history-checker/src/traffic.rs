@@ -1,19 +1,19 @@
-//! Latency, throughput and availability over time, and latency by member.
+//! Statistics for the report: latency, throughput and availability over time, and latency by member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::SECOND;
 use crate::history::Operation;
 
-/// The precision of the times of writes.
+/// The resolution, 10 ms, at which the completion times of writes are kept.
 const TICK: u64 = SECOND / 100;
 
 /// The operations of a run, by the time of their completion.
 #[derive(Debug, Default)]
 pub struct Traffic {
-    /// By their number. Those without operations are left out.
+    /// The intervals that have operations, by their index since the start of the run.
     pub intervals: BTreeMap<u64, Interval>,
-    /// By the name of the server.
+    /// The statistics of each server, by its name.
     pub nodes: BTreeMap<String, NodeTraffic>,
     /// The ticks in which a write was acknowledged.
     writes: BTreeSet<u64>,
@@ -29,7 +29,7 @@ pub struct Interval {
 }
 
 impl Interval {
-    /// The length of each.
+    /// The length of an interval, in nanoseconds.
     pub const LENGTH: u64 = SECOND / 2;
 }
 
@@ -46,13 +46,13 @@ pub struct NodeTraffic {
 }
 
 impl NodeTraffic {
-    /// The part of the operations that ended in an error or a timeout, if there were any operations.
+    /// The fraction of the operations that ended in an error or a timeout, or `None` if there were no operations.
     pub fn error_share(&self) -> Option<f64> {
         (self.operations > 0).then(|| self.errors as f64 / self.operations as f64)
     }
 }
 
-/// The number of operations by their latency, rounded up to 0.1 ms.
+/// A histogram of latencies, which are rounded up to multiples of 0.1 ms.
 #[derive(Debug, Default)]
 pub struct Latencies(BTreeMap<u64, u64>);
 
@@ -68,7 +68,7 @@ impl Latencies {
         self.0.values().sum()
     }
 
-    /// The latency that so many percent of the operations do not exceed, if there are any.
+    /// The latency in nanoseconds that `percent` percent of the operations do not exceed, or `None` if there are none.
     pub fn percentile(&self, percent: u64) -> Option<u64> {
         let rank = (self.count() * percent).div_ceil(100);
         let mut seen = 0;
@@ -84,6 +84,7 @@ impl Traffic {
         if operation.is_ok() && operation.is_write() {
             self.writes.insert(operation.ended / TICK);
         }
+        // An operation that never completed has equal times, and no latency.
         if operation.waits() || operation.ended == operation.begun {
             return;
         }
@@ -109,7 +110,7 @@ impl Traffic {
         self.nodes.iter().filter(|(_, node)| node.reads.count() == 0).map(|(name, _)| name.as_str()).collect()
     }
 
-    /// The longest time without an acknowledged write that begins between `from` and `to`. It ends by `stopped`.
+    /// The length of the longest period without an acknowledged write that begins between `from` and `to`. A period is cut off at `stopped`.
     pub fn longest_outage(&self, from: u64, to: u64, stopped: u64) -> u64 {
         let mut longest = 0;
         let mut last = from;

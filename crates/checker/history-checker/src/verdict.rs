@@ -1,4 +1,4 @@
-//! Judges all files of a run, and decides whether they suffice for a verdict.
+//! Checks all files of a run, and decides whether they have enough evidence for a verdict.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,18 +10,18 @@ use crate::{leases, lists, members, models, observers, revisions, set, transacti
 
 /// The result of a run. Its number is the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// There is no violation, and no doubt.
+pub enum HistoryVerdict {
+    /// There is no violation, and the run has enough evidence.
     Valid = 0,
     /// There is a violation.
     Violation = 1,
-    /// No violation was found, but the run shows too little.
+    /// No violation was found, but the run has too little evidence to pass.
     Unknown = 2,
 }
 
-impl Verdict {
-    fn of(has_violations: bool, has_doubts: bool) -> Self {
-        match (has_violations, has_doubts) {
+impl HistoryVerdict {
+    fn of(has_violations: bool, is_undecided: bool) -> Self {
+        match (has_violations, is_undecided) {
             (true, _) => Self::Violation,
             (false, true) => Self::Unknown,
             (false, false) => Self::Valid,
@@ -29,17 +29,17 @@ impl Verdict {
     }
 }
 
-/// All that is known about a run.
+/// The result of checking a run, with all that its summary and report need.
 #[derive(Debug)]
-pub struct Judgment {
-    /// The result.
-    pub verdict: Verdict,
+pub struct CheckedRun {
+    /// The verdict of the whole run.
+    pub verdict: HistoryVerdict,
     /// The earliest violation of each rule, in the order of time.
     pub findings: Vec<Finding>,
     /// Why the run cannot pass, even without a violation.
-    pub doubts: Vec<String>,
+    pub undecided_reasons: Vec<String>,
     /// The result of each workload.
-    pub workloads: Vec<(Workload, Verdict, Tally)>,
+    pub workloads: Vec<(Workload, HistoryVerdict, Tally)>,
     /// How many members had the same revision and hash at the end.
     pub agreeing: usize,
     /// The settings and the faults.
@@ -48,7 +48,7 @@ pub struct Judgment {
     pub traffic: Traffic,
 }
 
-/// The operations of a workload.
+/// The counts of a workload's operations, by outcome.
 #[derive(Debug, Default)]
 pub struct Tally {
     /// Successful reads.
@@ -61,9 +61,11 @@ pub struct Tally {
     pub unknown: u64,
     /// Events that watches received.
     pub events: u64,
+    /// The number of lines that were checked, to compare with the journal's count.
     lines: u64,
-    /// Sets without a final read.
+    /// The number of rounds of the workload `set` that lack a successful final read.
     unread: u64,
+    /// How often each error message occurred.
     errors: BTreeMap<String, u64>,
 }
 
@@ -80,6 +82,7 @@ impl Tally {
         }
     }
 
+    /// Returns the reason for no verdict if too few writes, reads or watch events succeeded.
     fn shortage(&self, workload: Workload) -> Option<String> {
         let needed = workload.minimum();
         let events = workload.has_watches().then_some((self.events, "watch events"));
@@ -96,11 +99,11 @@ impl Tally {
     }
 }
 
-/// Judges the run in a directory: the chosen workloads, or else all that it ran.
+/// Checks the run in a directory: the `chosen` workloads, or else all that were recorded.
 ///
 /// # Errors
-/// The directory has no run.
-pub fn judge(directory: &Path, chosen: Option<&[Workload]>) -> Result<Judgment, String> {
+/// Fails if the directory cannot be read, or has no recorded run.
+pub fn check_run(directory: &Path, chosen: Option<&[Workload]>) -> Result<CheckedRun, String> {
     directory.read_dir().map_err(|error| format!("cannot read {}: {error}", directory.display()))?;
     let mut journal = Journal::parse(&std::fs::read_to_string(directory.join(JOURNAL)).unwrap_or_default());
     if journal.workloads.is_empty() {
@@ -110,61 +113,62 @@ pub fn judge(directory: &Path, chosen: Option<&[Workload]>) -> Result<Judgment, 
     if journal.workloads.is_empty() {
         return Err(format!("{} has no recorded run", directory.display()));
     }
-    let mut findings = Findings { doubts: journal.doubts.clone(), ..Findings::default() };
+    let mut findings = Findings { undecided_reasons: journal.undecided_reasons.clone(), ..Findings::default() };
     let mut traffic = Traffic::default();
     traffic.nodes.extend(journal.nodes.iter().map(|name| (name.clone(), NodeTraffic::default())));
     let mut workloads = Vec::new();
     for &workload in chosen.unwrap_or(&journal.workloads) {
         let violations = findings.count();
-        let doubts = findings.doubts.len();
-        let tally = judge_workload(directory, workload, &mut traffic, &mut findings);
+        let reasons_before = findings.undecided_reasons.len();
+        let tally = check_workload(directory, workload, &mut traffic, &mut findings);
         findings.file = workload.name().to_owned();
         if let Some(lines) =
             journal.lines.map(|all| all[workload as usize]).filter(|lines| *lines != tally.lines)
         {
-            findings.doubt(&format!(
+            findings.mark_undecided(&format!(
                 "the history files are incomplete or were changed: {lines} lines were recorded, but {} were \
                  checked",
                 tally.lines
             ));
         } else if let Some(shortage) = tally.shortage(workload) {
-            findings.doubt(&shortage);
+            findings.mark_undecided(&shortage);
         } else if tally.unread > 0 {
-            findings.doubt("the final read of all keys did not succeed, so lost writes could go undetected");
+            findings.mark_undecided("the final read of all keys did not succeed, so lost writes could go undetected");
         }
-        let verdict = Verdict::of(findings.count() > violations, findings.doubts.len() > doubts);
+        let verdict = HistoryVerdict::of(findings.count() > violations, findings.undecided_reasons.len() > reasons_before);
         workloads.push((workload, verdict, tally));
     }
     let mut agreeing = 0;
     if directory.join(MEMBERS).metadata().is_ok_and(|file| file.len() > 0) {
-        agreeing = judge_file(directory, MEMBERS, &mut findings, members::check).unwrap_or(0);
+        agreeing = check_file(directory, MEMBERS, &mut findings, members::check).unwrap_or(0);
     } else {
-        findings.doubts.push(format!("the members were not compared: {MEMBERS} is missing or empty"));
+        findings.undecided_reasons.push(format!("the members were not compared: {MEMBERS} is missing or empty"));
     }
     if journal.stopped == 0 {
         journal.stopped = traffic.last_write();
     }
-    let Findings { all: mut findings, mut doubts, .. } = findings;
+    let Findings { all: mut findings, mut undecided_reasons, .. } = findings;
     findings.sort_by_key(|finding| finding.time);
     if findings.is_empty() {
-        // Causes come before their consequences for each workload.
-        let at = journal.doubts.len();
-        doubts.splice(at..at, doubts_of_run(&journal, &traffic, agreeing));
+        // Reasons that concern the whole run are listed before those of single workloads, which are often their consequences.
+        let at = journal.undecided_reasons.len();
+        undecided_reasons.splice(at..at, run_wide_undecided_reasons(&journal, &traffic, agreeing));
     }
-    let verdict = Verdict::of(!findings.is_empty(), !doubts.is_empty());
-    Ok(Judgment { verdict, findings, doubts, workloads, agreeing, journal, traffic })
+    let verdict = HistoryVerdict::of(!findings.is_empty(), !undecided_reasons.is_empty());
+    Ok(CheckedRun { verdict, findings, undecided_reasons, workloads, agreeing, journal, traffic })
 }
 
-fn doubts_of_run(journal: &Journal, traffic: &Traffic, agreeing: usize) -> Vec<String> {
-    let mut doubts = Vec::new();
+/// The reasons for no verdict that concern the run as a whole, and not one workload.
+fn run_wide_undecided_reasons(journal: &Journal, traffic: &Traffic, agreeing: usize) -> Vec<String> {
+    let mut undecided_reasons = Vec::new();
     if journal.lines.is_none() {
-        doubts.push(format!("the recording is incomplete: {JOURNAL} lacks its beginning or its end"));
+        undecided_reasons.push(format!("the recording is incomplete: {JOURNAL} lacks its beginning or its end"));
     }
     if !journal.exits.is_empty() {
-        doubts.push("a server exited unexpectedly; see its server log".to_owned());
+        undecided_reasons.push("a server exited unexpectedly; see its server log".to_owned());
     }
     if !journal.faults.is_empty() && !journal.effective().any(|fault| fault.ended < traffic.last_write()) {
-        doubts.push(
+        undecided_reasons.push(
             "recovery was not tested: no selected fault took effect, or no write succeeded afterwards"
                 .to_owned(),
         );
@@ -172,37 +176,37 @@ fn doubts_of_run(journal: &Journal, traffic: &Traffic, agreeing: usize) -> Vec<S
     let available = traffic.available_seconds();
     let length = journal.stopped / SECOND;
     if available * 4 < length {
-        doubts.push(format!(
+        undecided_reasons.push(format!(
             "writes succeeded in only {available} of {length} seconds, which is too few for a verdict"
         ));
     }
     if (agreeing as u64) < journal.servers {
-        doubts
+        undecided_reasons
             .push(format!("the hashes of only {agreeing} of {} members could be compared", journal.servers));
     }
     if !journal.planted.is_empty() {
-        doubts.push(format!(
+        undecided_reasons.push(format!(
             "--{} should cause a violation, but the test found none; raise --seconds",
             journal.planted.join(" --")
         ));
     }
-    doubts
+    undecided_reasons
 }
 
-fn judge_workload(
+fn check_workload(
     directory: &Path,
     workload: Workload,
     traffic: &mut Traffic,
     findings: &mut Findings,
 ) -> Tally {
-    // Files that cannot be listed are noticed by the number of lines.
+    // Errors are ignored here: a file that cannot be listed shows up as a mismatch with the journal's line count.
     let entries = directory.join(workload.name()).read_dir().into_iter().flatten().flatten();
     let mut names: Vec<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
     names.retain(|name| name.ends_with(".edn") && !name.starts_with('.'));
     names.sort_by_key(|name| (name.len(), name.clone()));
     let mut tally = Tally::default();
     for name in names {
-        judge_file(directory, &format!("{}/{name}", workload.name()), findings, |operations, findings| {
+        check_file(directory, &format!("{}/{name}", workload.name()), findings, |operations, findings| {
             for operation in operations {
                 tally.add(operation);
                 traffic.add(operation);
@@ -214,7 +218,8 @@ fn judge_workload(
     tally
 }
 
-fn judge_file<T>(
+/// Parses one history file and runs `check` on it. A file that is unreadable or malformed leaves the run undecided.
+fn check_file<T>(
     directory: &Path,
     name: &str,
     findings: &mut Findings,
@@ -226,10 +231,10 @@ fn judge_file<T>(
         let operations = history::parse(&text).map_err(|line| format!("line {line} is invalid"))?;
         check(&operations, findings).ok_or_else(|| "an operation has an invalid value".to_owned())
     });
-    result.inspect_err(|reason| findings.doubt(reason)).ok()
+    result.inspect_err(|reason| findings.mark_undecided(reason)).ok()
 }
 
-/// Judges one round. Returns `None` if an operation is malformed.
+/// Checks one round. Returns `None` if an operation is malformed.
 pub(crate) fn check(
     workload: Workload,
     operations: &[Operation<'_>],

@@ -1,4 +1,4 @@
-//! The kinds of histories.
+//! The workloads of a run. Each is a kind of client with its own kind of history.
 
 /// A kind of client, with its directory of histories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ impl Workload {
         Self::Transactions,
     ];
 
-    /// Its name in `--workloads`, and that of its directory.
+    /// The workload's name in `--workloads`, which is also the name of its directory.
     pub fn name(self) -> &'static str {
         match self {
             Self::Registers => "registers",
@@ -53,7 +53,7 @@ impl Workload {
         }
     }
 
-    /// Whether its histories have watches and revisions.
+    /// Whether the workload's histories have watches and revisions.
     pub fn has_watches(self) -> bool {
         matches!(self, Self::Watches | Self::Kubernetes)
     }

@@ -1,12 +1,13 @@
-//! Requests and answers as short text.
+//! Formats requests and responses as short text, for the description of a violation.
 
 use std::fmt;
 
 use super::{Body, Compare, KeyValue, Order, Request, Target};
 
-/// Bytes of a key or value that are shown.
+/// The maximum number of bytes that are shown of a key or a value.
 const SHOWN: usize = 24;
 
+/// Shows a key or a value, escaped and truncated.
 struct Text<'a>(&'a [u8]);
 
 impl fmt::Display for Text<'_> {
@@ -16,6 +17,7 @@ impl fmt::Display for Text<'_> {
     }
 }
 
+/// Shows a single key, or a range if it has an end.
 struct Range<'a>(&'a [u8], Option<&'a Vec<u8>>);
 
 impl fmt::Display for Range<'_> {
@@ -27,12 +29,13 @@ impl fmt::Display for Range<'_> {
     }
 }
 
+/// Shows items separated by semicolons.
 struct List<'a, T>(&'a [T]);
 
 impl<T: fmt::Display> fmt::Display for List<'_, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, one) in self.0.iter().enumerate() {
-            write!(f, "{}{one}", if at > 0 { "; " } else { "" })?;
+        for (at, item) in self.0.iter().enumerate() {
+            write!(f, "{}{item}", if at > 0 { "; " } else { "" })?;
         }
         Ok(())
     }

@@ -1,20 +1,16 @@
-//! Checks whether the answers that clients got are linearizable.
+//! Checks whether the responses that clients got are linearizable.
 //!
 //! # Problem
-//! Clients send requests at the same time to several members, and some never get an answer. Each answer may look right by
-//! itself. The history is linearizable if there is an order of requests in which one copy of the data gives every answer
-//! that was given, where each answered request takes effect between its beginning and its answer, and each unanswered one
-//! at some time after its beginning or never.
+//! Clients send requests concurrently to several members, and some requests never get a response. Each response may look right by itself. The history is linearizable if the requests have an order in which a single copy of the data gives the same responses. In that order, a *completed* request, which is one with a response, takes effect between its start and its response. Any other request takes effect at some time after its start, or never.
 //!
 //! # Idea
-//! The search is that of Wing and Gong, with Lowe's cache of visited states: take any request that no answered one precedes,
-//! see if the data allows its answer, continue from there, and go back if there is none. Three things keep it short:
+//! The search is that of Wing and Gong, with Lowe's cache of visited states: pick any request that no remaining completed request precedes, check that the data allows its response, continue from there, and backtrack if no request fits. Three things keep the search short:
 //!
-//! - Requests on keys that no transaction or range connects are searched separately.
-//! - Every answer has a revision. It gives the order between parts that are searched separately
+//! - Requests on keys that no transaction or range connects are searched separately, each group as one *part*.
+//! - Every response has a revision. It gives the order between parts that are searched separately
 //!   ([`Violation::Backwards`] if it contradicts time), and most of the order within a part.
-//! - Values are unique, if the caller sees to it. So if anybody has seen a value, its write took effect, at the revision
-//!   that was seen with it, even if its client got no answer.
+//! - Values are unique, if the caller ensures that. So if any client has seen a value, its write took effect, at the revision
+//!   that was seen with it, even if its client got no response.
 //!
 //! # How to use it
 //! ```
@@ -71,9 +67,9 @@ pub enum Request {
     Txn {
         /// All must hold for `success`.
         compare: Vec<Compare>,
-        /// Executed if they hold.
+        /// The requests to execute if all comparisons hold.
         success: Vec<Request>,
-        /// Executed if they do not.
+        /// The requests to execute otherwise.
         failure: Vec<Request>,
     },
 }
@@ -93,14 +89,13 @@ pub struct Compare {
 /// The compared property of a key, with the value on the right.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// Its number of changes since it was created.
+    /// The key's number of changes since it was created.
     Version(i64),
-    /// The revision at which it was created.
+    /// The revision at which the key was created.
     CreateRevision(i64),
-    /// The revision at which it was changed last.
+    /// The revision at which the key was last changed.
     ModRevision(i64),
-    /// Its value. With orders other than [`Order::Equal`] and [`Order::NotEqual`], either
-    /// result is accepted.
+    /// The key's value. With orders other than [`Order::Equal`] and [`Order::NotEqual`], either result is accepted.
     Value(Vec<u8>),
 }
 
@@ -114,16 +109,16 @@ pub enum Order {
     Greater,
 }
 
-/// An answer to a client.
+/// The response to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
-    /// The revision in the answer's header.
+    /// The revision in the response's header.
     pub revision: i64,
-    /// The rest.
+    /// The contents of the response.
     pub body: Body,
 }
 
-/// An answer to the request of the same name.
+/// The contents of a response. Each variant belongs to the [`Request`] of the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum Body {
@@ -133,7 +128,7 @@ pub enum Body {
     Put { previous: Option<Option<KeyValue>> },
     /// The number of deleted keys, and their values if those were requested.
     Delete { deleted: i64, previous: Option<Vec<KeyValue>> },
-    /// The result of the comparison, and the answers of the executed list.
+    /// The result of the comparison, and the responses of the executed list.
     Txn { succeeded: bool, bodies: Vec<Body> },
 }
 
@@ -153,36 +148,36 @@ pub struct KeyValue {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestId(usize);
 
-/// The end of a request, as its client knows it.
+/// The outcome of a request, as its client knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum End {
+enum Outcome {
     Unknown,
     Failed,
-    Answered { at: u64, response: Response },
+    Completed { at: u64, response: Response },
 }
 
 #[derive(Clone, Debug)]
 struct Operation {
     begun: u64,
     request: Request,
-    end: End,
+outcome: Outcome,
 }
 
-/// The requests and answers of all clients.
+/// The requests and responses of all clients.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     operations: Vec<Operation>,
     /// Revisions at which values were seen, by key and value.
     seen: HashMap<(Vec<u8>, Vec<u8>), i64>,
-    /// All changes, by revision, if the caller knows them.
+    /// The keys that changed at each revision, if the caller has recorded all changes.
     all: Option<BTreeMap<i64, BTreeSet<Vec<u8>>>>,
 }
 
-/// The size of a check.
+/// Statistics of a successful check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Figures {
-    /// Requests with an answer.
-    pub answered: usize,
+    /// The number of requests with a response.
+    pub completed: usize,
     /// Requests with unknown outcome.
     pub unknown: usize,
     /// Parts that were searched separately.
@@ -194,18 +189,18 @@ pub struct Figures {
 /// Why a history is not linearizable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Violation {
-    /// The later of two requests was answered with the lower revision, or two writes with the same one.
+    /// The later of two requests got the lower revision, or two writes got the same revision.
     Backwards {
-        /// The request that was answered first.
+        /// The request that completed first.
         earlier: String,
         /// The request that began after that.
         later: String,
     },
-    /// No order explains the answers.
+    /// No order of the requests explains the responses.
     NoOrder {
-        /// The longest order that does explain all answers in it.
+        /// The longest order that explains all responses in it.
         done: Vec<String>,
-        /// The requests that could have come next, none of whose answers is explained.
+        /// The requests that could have come next. The data allows none of their responses.
         stuck: Vec<String>,
     },
     /// The search reached its limit, so nothing is known.
@@ -238,31 +233,31 @@ impl std::error::Error for Violation {}
 impl History {
     /// Records that a client has sent a request.
     pub fn begin(&mut self, at: u64, request: Request) -> RequestId {
-        self.operations.push(Operation { begun: at, request, end: End::Unknown });
+        self.operations.push(Operation { begun: at, request, outcome: Outcome::Unknown });
         RequestId(self.operations.len() - 1)
     }
 
-    /// Records the answer to a request.
+    /// Records the response to a request.
     pub fn finish(&mut self, id: RequestId, at: u64, response: Response) {
         let mut values = Vec::new();
         collect_seen(&response.body, &mut values);
         for seen in values {
             self.record_seen(&seen.key, &seen.value, seen.mod_revision);
         }
-        self.operations[id.0].end = End::Answered { at, response };
+        self.operations[id.0].outcome = Outcome::Completed { at, response };
     }
 
     /// Records that a request had no effect and never will.
     pub fn fail(&mut self, id: RequestId) {
-        self.operations[id.0].end = End::Failed;
+        self.operations[id.0].outcome = Outcome::Failed;
     }
 
-    /// Records that somebody, for example a watcher, saw this value, which was written at `mod_revision`.
+    /// Records that a client, for example a watcher, saw this value, which was written at `mod_revision`.
     pub fn record_seen(&mut self, key: &[u8], value: &[u8], mod_revision: i64) {
         self.seen.insert((key.to_vec(), value.to_vec()), mod_revision);
     }
 
-    /// Records every change: which keys changed at which revision. No others happened, which makes the search shorter.
+    /// Records which keys changed at which revision. The caller guarantees that there were no other changes, which makes the search shorter.
     pub fn record_changes(&mut self, changes: impl IntoIterator<Item = (i64, Vec<u8>)>) {
         let all = self.all.get_or_insert_default();
         for (revision, key) in changes {
@@ -275,15 +270,15 @@ impl History {
         self.operations.len()
     }
 
-    /// True if there are none.
+    /// Whether the history has no requests.
     pub fn is_empty(&self) -> bool {
         self.operations.is_empty()
     }
 
-    /// Searches for an order of all requests, in at most so many steps.
+    /// Searches for a linearizable order of all requests, in at most `max_steps` steps for each part.
     ///
     /// # Errors
-    /// There is no such order, or the search reached its limit.
+    /// Fails if there is no such order, or if the search reaches its limit.
     pub fn check(&self, max_steps: usize) -> Result<Figures, Violation> {
         self.check_revisions()?;
         let describe = |all: Vec<usize>| all.into_iter().map(|id| self.describe(RequestId(id))).collect();
@@ -301,8 +296,8 @@ impl History {
     /// As [`History::check`]. Requests are numbered from 0, in the order of [`History::begin`].
     pub fn find_order(&self, max_steps: usize) -> Result<Figures, SearchError> {
         let mut figures = Figures {
-            answered: self.operations.iter().filter(|one| matches!(one.end, End::Answered { .. })).count(),
-            unknown: self.operations.iter().filter(|one| one.end == End::Unknown).count(),
+            completed: self.operations.iter().filter(|operation| matches!(operation.outcome, Outcome::Completed { .. })).count(),
+            unknown: self.operations.iter().filter(|operation| operation.outcome == Outcome::Unknown).count(),
             ..Figures::default()
         };
         for part in model::parts(self) {
@@ -312,30 +307,30 @@ impl History {
         Ok(figures)
     }
 
-    /// A request that begins after the answer to another one does not get a lower revision.
+    /// Checks that a request which begins after the response to another does not get a lower revision, and that each write gets a new one.
     fn check_revisions(&self) -> Result<(), Violation> {
-        let answer = |id: usize| match &self.operations[id].end {
-            End::Answered { at, response } => Some((*at, response)),
+        let completion = |id: usize| match &self.operations[id].outcome {
+            Outcome::Completed { at, response } => Some((*at, response)),
             _ => None,
         };
-        let mut by_end: Vec<usize> = (0..self.operations.len()).filter(|&id| answer(id).is_some()).collect();
+        let mut by_end: Vec<usize> = (0..self.operations.len()).filter(|&id| completion(id).is_some()).collect();
         let mut by_begin = by_end.clone();
-        by_end.sort_by_key(|&id| answer(id).map(|(at, _)| at));
+        by_end.sort_by_key(|&id| completion(id).map(|(at, _)| at));
         by_begin.sort_by_key(|&id| self.operations[id].begun);
         let mut ended = by_end.into_iter().peekable();
         let mut highest: Option<(i64, usize)> = None;
         let mut written: HashMap<i64, usize> = HashMap::new();
         for id in by_begin {
             while let Some(before) =
-                ended.next_if(|&other| answer(other).is_some_and(|(at, _)| at < self.operations[id].begun))
+                ended.next_if(|&other| completion(other).is_some_and(|(at, _)| at < self.operations[id].begun))
             {
-                if let Some((_, response)) = answer(before)
+                if let Some((_, response)) = completion(before)
                     && highest.is_none_or(|(revision, _)| response.revision > revision)
                 {
                     highest = Some((response.revision, before));
                 }
             }
-            let Some((_, response)) = answer(id) else { continue };
+            let Some((_, response)) = completion(id) else { continue };
             let writes = wrote(&response.body);
             let contradicts = |earlier: usize| Violation::Backwards {
                 earlier: self.describe(RequestId(earlier)),
@@ -354,19 +349,19 @@ impl History {
     }
 
     fn describe(&self, id: RequestId) -> String {
-        let Operation { begun, request, end } = &self.operations[id.0];
-        match end {
-            End::Answered { at, response } => {
+        let Operation { begun, request, outcome } = &self.operations[id.0];
+        match outcome {
+            Outcome::Completed { at, response } => {
                 let Response { revision, body } = response;
                 format!("#{} {begun}..{at}: {request} -> {body} at {revision}", id.0)
             }
-            End::Unknown => format!("#{} {begun}..: {request} -> unknown", id.0),
-            End::Failed => format!("#{} {begun}: {request} -> failed", id.0),
+            Outcome::Unknown => format!("#{} {begun}..: {request} -> unknown", id.0),
+            Outcome::Failed => format!("#{} {begun}: {request} -> failed", id.0),
         }
     }
 }
 
-/// True if the answer shows that the request changed something.
+/// Whether the response shows that the request changed something.
 fn wrote(body: &Body) -> bool {
     match body {
         Body::Range(_) => false,
@@ -376,6 +371,7 @@ fn wrote(body: &Body) -> bool {
     }
 }
 
+/// Appends to `into` all key-value pairs that a response contains.
 fn collect_seen<'a>(body: &'a Body, into: &mut Vec<&'a KeyValue>) {
     match body {
         Body::Range(all) | Body::Delete { previous: Some(all), .. } => into.extend(all),

@@ -1,13 +1,14 @@
-//! One copy of some keys, and what requests do to it. Numbers stand for keys and values, so that a step of the search is
-//! fast.
+//! The sequential model of etcd's keys, against which the search tests each request.
+//!
+//! [`parts`] splits a history into [`Part`]s that share no key, and compiles each request to a [`Call`]. Keys and values become numbers, so that a step of the search is fast. The *floor* of a state is the highest revision that it has reached: no later call can have a lower one.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 
 use super::search::{Model, Span};
-use super::{Body, Compare, End, History, KeyValue, Order, Request, RequestId, Target};
+use super::{Body, Compare, Outcome, History, KeyValue, Order, Request, RequestId, Target};
 
-/// The revision of a write. If its client got no answer, only a lower bound is known.
+/// The revision of a write. If the write got no response and was never seen, only a lower bound is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Revision {
     Exactly(i64),
@@ -23,7 +24,7 @@ impl Revision {
     }
 }
 
-/// An existing key.
+/// The value and the metadata of an existing key in the model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Cell {
     value: u32,
@@ -33,7 +34,7 @@ pub(super) struct Cell {
     lease: i64,
 }
 
-/// One copy of the keys of a part.
+/// The model's copy of the keys of a part. `cells` is indexed by the key's number.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct State {
     pub(super) cells: Vec<Option<Cell>>,
@@ -52,6 +53,7 @@ struct Seen {
     lease: i64,
 }
 
+/// A [`Request`] with numbers for keys and values. A range is expanded to the keys in it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Op {
     Range(Vec<u32>),
@@ -75,12 +77,13 @@ enum ConditionTarget {
     Value(u32),
 }
 
+/// A [`Body`] with numbers for keys and values.
 #[derive(Clone, Debug)]
-enum ModelReply {
+enum ModelResponse {
     Range(Vec<Seen>),
     Put(Option<Option<Seen>>),
     Delete(i64, Option<Vec<Seen>>),
-    Txn(bool, Vec<ModelReply>),
+    Txn(bool, Vec<ModelResponse>),
 }
 
 /// A request of a part.
@@ -90,24 +93,26 @@ pub(super) struct Call {
     pub(super) begun: u64,
     /// `None` where the outcome is unknown.
     pub(super) ended: Option<u64>,
-    /// The revision of its answer, or the one at which its write was seen.
+    /// The revision of the call's response, or the revision at which its write was seen.
     pub(super) revision: Option<i64>,
-    /// Calls without an answer that have the same number have the same effect.
+    /// The equivalence class of a call without a response. Calls of the same class have the same effect.
     pub(super) equivalent: usize,
     op: Op,
-    answer: Option<ModelReply>,
+    response: Option<ModelResponse>,
 }
 
-/// Requests that must be searched together.
+/// Requests that must be searched together, because transactions or ranges connect their keys.
 #[derive(Clone, Debug)]
 pub(super) struct Part {
     pub(super) calls: Vec<Call>,
+    /// The number of keys in this part.
     keys: usize,
-    /// Revisions at which keys of this part are known to have changed, and those keys if `complete` is set.
+    /// The revisions at which keys of this part are known to have changed. If `complete` is set, each has all its changed keys.
     changes: BTreeMap<i64, BTreeSet<u32>>,
+    /// Whether the caller has recorded all changes, so that `changes` lacks none.
     complete: bool,
-    /// Revisions of all writes that were answered or seen, in any part.
-    taken: Rc<BTreeSet<i64>>,
+    /// The revisions of all writes that got a response or were seen, in any part.
+    known_revisions: Rc<BTreeSet<i64>>,
 }
 
 impl Model for Part {
@@ -140,10 +145,10 @@ impl Model for Part {
     fn step(&self, state: &State, call: usize) -> Vec<State> {
         let call = &self.calls[call];
         let mut outcomes = Vec::new();
-        let written_at = match (call.revision, &call.answer) {
+        let written_at = match (call.revision, &call.response) {
             (Some(revision), _) if revision < state.floor => return outcomes,
             (Some(revision), _) => Revision::Exactly(revision),
-            (None, _) if !self.complete => match self.gap(state.floor) {
+            (None, _) if !self.complete => match self.next_free_revision(state.floor) {
                 Some(revision) => Revision::AtLeast(revision),
                 None => return outcomes,
             },
@@ -152,7 +157,7 @@ impl Model for Part {
                 None => return outcomes,
             },
         };
-        run(state.clone(), &call.op, call.answer.as_ref(), written_at, &mut |mut next, wrote| {
+        run(state.clone(), &call.op, call.response.as_ref(), written_at, &mut |mut next, wrote| {
             match written_at {
                 Revision::Exactly(revision) if wrote => {
                     if revision <= state.floor
@@ -163,9 +168,9 @@ impl Model for Part {
                     }
                     next.floor = revision;
                 }
-                // A call that changes nothing is answered with the current revision.
+                // The response to a call that changes nothing has the current revision.
                 Revision::Exactly(revision) => {
-                    if call.answer.is_some() {
+                    if call.response.is_some() {
                         if self.skips_change(state.floor, revision + 1) {
                             return;
                         }
@@ -175,7 +180,7 @@ impl Model for Part {
                 Revision::AtLeast(least) if wrote => next.floor = least,
                 Revision::AtLeast(_) => {}
             }
-            if call.answer.is_some() || wrote {
+            if call.response.is_some() || wrote {
                 outcomes.push(next);
             }
         });
@@ -184,11 +189,10 @@ impl Model for Part {
 }
 
 impl Part {
-    /// The next possible revision of a write that was neither answered nor seen: the first that is not taken. There is none
-    /// if a known change of this part comes before it.
-    fn gap(&self, floor: i64) -> Option<i64> {
+    /// The lowest possible revision of a write that got no response and was never seen: the first above `floor` that no known write has. Returns `None` if a known change of this part comes before that revision.
+    fn next_free_revision(&self, floor: i64) -> Option<i64> {
         let mut revision = floor.max(1) + 1;
-        while self.taken.contains(&revision) {
+        while self.known_revisions.contains(&revision) {
             if self.changes.contains_key(&revision) {
                 return None;
             }
@@ -207,19 +211,19 @@ impl Part {
         self.changes.get(&revision).is_some_and(|known| changed.eq(known.iter().copied()))
     }
 
-    /// True if there is a known change between two revisions.
+    /// Whether this part has a known change strictly between `floor` and `revision`.
     fn skips_change(&self, floor: i64, revision: i64) -> bool {
         floor + 1 < revision && self.changes.range(floor + 1..revision).next().is_some()
     }
 }
 
-/// Runs one operation. Calls `emit` with every possible state after it, and with true if it wrote something.
-fn run(state: State, op: &Op, answer: Option<&ModelReply>, at: Revision, emit: &mut dyn FnMut(State, bool)) {
+/// Runs one operation, whose writes get the revision `at`. Calls `emit` with each resulting state that agrees with the response, and with whether the operation wrote something.
+fn run(state: State, op: &Op, response: Option<&ModelResponse>, at: Revision, emit: &mut dyn FnMut(State, bool)) {
     let (mut state, mut wrote) = (state, false);
-    match (op, answer) {
-        (Op::Txn { compare, success, failure }, answer) => {
-            let (succeeded, answers) = match answer {
-                Some(ModelReply::Txn(succeeded, answers)) => (Some(*succeeded), Some(answers)),
+    match (op, response) {
+        (Op::Txn { compare, success, failure }, response) => {
+            let (succeeded, responses) = match response {
+                Some(ModelResponse::Txn(succeeded, responses)) => (Some(*succeeded), Some(responses)),
                 Some(_) => return,
                 None => (None, None),
             };
@@ -231,25 +235,26 @@ fn run(state: State, op: &Op, answer: Option<&ModelReply>, at: Revision, emit: &
                 {
                     continue;
                 }
-                if answers.is_some_and(|answers| answers.len() != ops.len()) {
+                if responses.is_some_and(|responses| responses.len() != ops.len()) {
                     continue;
                 }
-                let answer = |i: usize| answers.map(|answers| &answers[i]);
-                run_all(state.clone(), ops, &answer, 0, at, false, emit);
+                let response = |i: usize| responses.map(|responses| &responses[i]);
+                run_all(state.clone(), ops, &response, 0, at, false, emit);
             }
         }
-        (op, answer) => {
-            if run_simple(&mut state, op, answer, at, &mut wrote) {
+        (op, response) => {
+            if run_simple(&mut state, op, response, at, &mut wrote) {
                 emit(state, wrote);
             }
         }
     }
 }
 
+/// Runs the operations of a transaction's branch, starting at the index `from`. `wrote` is true if an earlier operation has written.
 fn run_all<'a>(
     state: State,
     ops: &[Op],
-    answer: &dyn Fn(usize) -> Option<&'a ModelReply>,
+    response: &dyn Fn(usize) -> Option<&'a ModelResponse>,
     from: usize,
     at: Revision,
     wrote: bool,
@@ -257,27 +262,27 @@ fn run_all<'a>(
 ) {
     match ops.get(from) {
         None => emit(state, wrote),
-        Some(op) => run(state, op, answer(from), at, &mut |next, more| {
-            run_all(next, ops, answer, from + 1, at, wrote || more, emit);
+        Some(op) => run(state, op, response(from), at, &mut |next, more| {
+            run_all(next, ops, response, from + 1, at, wrote || more, emit);
         }),
     }
 }
 
-/// Runs an operation that is no transaction. False if its answer is impossible.
+/// Runs an operation that is not a transaction. Returns false if the state does not allow its response.
 fn run_simple(
     state: &mut State,
     op: &Op,
-    answer: Option<&ModelReply>,
+    response: Option<&ModelResponse>,
     at: Revision,
     wrote: &mut bool,
 ) -> bool {
-    match (op, answer) {
+    match (op, response) {
         (Op::Range(_), None) => true,
-        (Op::Range(keys), Some(ModelReply::Range(seen))) => matches(state, keys, seen),
-        (Op::Put { key, value, lease }, answer) => {
-            match answer {
-                None | Some(ModelReply::Put(None)) => {}
-                Some(ModelReply::Put(Some(previous))) => {
+        (Op::Range(keys), Some(ModelResponse::Range(seen))) => matches(state, keys, seen),
+        (Op::Put { key, value, lease }, response) => {
+            match response {
+                None | Some(ModelResponse::Put(None)) => {}
+                Some(ModelResponse::Put(Some(previous))) => {
                     if !matches(state, &[*key], previous.as_slice()) {
                         return false;
                     }
@@ -290,12 +295,12 @@ fn run_simple(
             *wrote = true;
             true
         }
-        (Op::Delete(keys), answer) => {
-            let there = keys.iter().filter(|&&key| state.cells[key as usize].is_some()).count();
-            match answer {
+        (Op::Delete(keys), response) => {
+            let existing = keys.iter().filter(|&&key| state.cells[key as usize].is_some()).count();
+            match response {
                 None => {}
-                Some(ModelReply::Delete(deleted, previous)) => {
-                    if *deleted != there as i64 {
+                Some(ModelResponse::Delete(deleted, previous)) => {
+                    if *deleted != existing as i64 {
                         return false;
                     }
                     if let Some(previous) = previous
@@ -309,14 +314,14 @@ fn run_simple(
             for &key in keys {
                 state.cells[key as usize] = None;
             }
-            *wrote = there > 0;
+            *wrote = existing > 0;
             true
         }
         _ => false,
     }
 }
 
-/// True if a client can see exactly this at `keys`. Revisions that it saw are known from then on.
+/// Whether a read of `keys` can return exactly `seen`. If so, the revisions in `seen` replace the lower bounds in the state.
 fn matches(state: &mut State, keys: &[u32], seen: &[Seen]) -> bool {
     let mut seen = seen.iter();
     for &key in keys {
@@ -387,10 +392,10 @@ pub(super) fn parts(history: &History) -> Vec<Part> {
     let mut groups = KeyGroups((0..names.len()).collect());
     let mut calls = Vec::new();
     for (number, operation) in history.operations.iter().enumerate() {
-        let (ended, response) = match &operation.end {
-            End::Failed => continue,
-            End::Unknown => (None, None),
-            End::Answered { at, response } => (Some(*at), Some(response)),
+        let (ended, response) = match &operation.outcome {
+            Outcome::Failed => continue,
+            Outcome::Unknown => (None, None),
+            Outcome::Completed { at, response } => (Some(*at), Some(response)),
         };
         if response.is_none() && !may_write(&operation.request) {
             continue;
@@ -405,8 +410,8 @@ pub(super) fn parts(history: &History) -> Vec<Part> {
         touches(&op, &mut touched);
         let Some(&first) = touched.first() else { continue };
         touched.iter().for_each(|&key| groups.join(first, key));
-        let answer = response.map(|response| compiler.answer(&response.body));
         let revision = response.map(|response| response.revision).or(seen);
+        let response = response.map(|response| compiler.response(&response.body));
         let call = Call {
             id: RequestId(number),
             begun: operation.begun,
@@ -414,7 +419,7 @@ pub(super) fn parts(history: &History) -> Vec<Part> {
             revision,
             equivalent: 0,
             op,
-            answer,
+            response,
         };
         calls.push((first, call));
     }
@@ -433,28 +438,28 @@ pub(super) fn parts(history: &History) -> Vec<Part> {
     for (&revision, keys) in history.all.iter().flatten() {
         keys.iter().for_each(|key| changed(key, revision));
     }
-    let answered = parts.values().flatten().filter(|call| call.answer.as_ref().is_some_and(wrote));
-    let taken = history.seen.values().copied().chain(answered.filter_map(|call| call.revision));
-    let taken = Rc::new(taken.collect::<BTreeSet<i64>>());
+    let completed_writes = parts.values().flatten().filter(|call| call.response.as_ref().is_some_and(wrote));
+    let known_revisions = history.seen.values().copied().chain(completed_writes.filter_map(|call| call.revision));
+    let known_revisions = Rc::new(known_revisions.collect::<BTreeSet<i64>>());
     let mut list = Vec::new();
     for (root, calls) in parts {
         let mut changes = changes.remove(&root).unwrap_or_default();
-        for call in calls.iter().filter(|call| call.answer.as_ref().is_some_and(wrote)) {
+        for call in calls.iter().filter(|call| call.response.as_ref().is_some_and(wrote)) {
             changes.entry(call.revision.unwrap_or(0)).or_default();
         }
-        let (complete, taken) = (history.all.is_some(), Rc::clone(&taken));
-        list.push(Part { calls, keys: names.len(), changes, complete, taken }.compact());
+        let (complete, known_revisions) = (history.all.is_some(), Rc::clone(&known_revisions));
+        list.push(Part { calls, keys: names.len(), changes, complete, known_revisions }.renumber_keys());
     }
     list
 }
 
-/// True if the answer shows that the call changed something.
-fn wrote(answer: &ModelReply) -> bool {
-    match answer {
-        ModelReply::Range(_) => false,
-        ModelReply::Put(_) => true,
-        ModelReply::Delete(deleted, _) => *deleted > 0,
-        ModelReply::Txn(_, all) => all.iter().any(wrote),
+/// Whether the response shows that the call changed something.
+fn wrote(response: &ModelResponse) -> bool {
+    match response {
+        ModelResponse::Range(_) => false,
+        ModelResponse::Put(_) => true,
+        ModelResponse::Delete(deleted, _) => *deleted > 0,
+        ModelResponse::Txn(_, all) => all.iter().any(wrote),
     }
 }
 
@@ -479,7 +484,7 @@ impl KeyGroups {
 
 impl Part {
     /// Numbers the keys of this part from 0.
-    fn compact(mut self) -> Part {
+    fn renumber_keys(mut self) -> Part {
         let mut touched = BTreeSet::new();
         self.calls.iter().for_each(|call| touches(&call.op, &mut touched));
         let numbers: HashMap<u32, u32> =
@@ -490,22 +495,21 @@ impl Part {
         }
         for call in &mut self.calls {
             renumber_op(&mut call.op, &numbers);
-            call.answer.iter_mut().for_each(|answer| renumber_answer(answer, &numbers));
+            call.response.iter_mut().for_each(|response| renumber_response(response, &numbers));
         }
         self.number_equivalent();
         self
     }
 
-    /// Gives calls without an answer the same number if they have the same effect. Values that were never seen or compared
-    /// count as one value.
+    /// Assigns the same equivalence class to calls without a response that have the same effect. Values that were never seen or compared count as one value.
     fn number_equivalent(&mut self) {
         let mut known = BTreeSet::new();
         for call in &self.calls {
             compared_values(&call.op, &mut known);
-            call.answer.iter().for_each(|answer| seen_values(answer, &mut known));
+            call.response.iter().for_each(|response| seen_values(response, &mut known));
         }
         let mut numbers: HashMap<(Op, Option<i64>), usize> = HashMap::new();
-        for call in self.calls.iter_mut().filter(|call| call.answer.is_none()) {
+        for call in self.calls.iter_mut().filter(|call| call.response.is_none()) {
             if call.revision.is_none() {
                 merge_unseen(&mut call.op, &known);
             }
@@ -528,16 +532,16 @@ fn compared_values(op: &Op, values: &mut BTreeSet<u32>) {
     }
 }
 
-fn seen_values(answer: &ModelReply, values: &mut BTreeSet<u32>) {
-    match answer {
-        ModelReply::Range(all) | ModelReply::Delete(_, Some(all)) => {
+fn seen_values(response: &ModelResponse, values: &mut BTreeSet<u32>) {
+    match response {
+        ModelResponse::Range(all) | ModelResponse::Delete(_, Some(all)) => {
             values.extend(all.iter().map(|seen| seen.value))
         }
-        ModelReply::Put(Some(Some(previous))) => {
+        ModelResponse::Put(Some(Some(previous))) => {
             values.insert(previous.value);
         }
-        ModelReply::Put(_) | ModelReply::Delete(..) => {}
-        ModelReply::Txn(_, all) => all.iter().for_each(|answer| seen_values(answer, values)),
+        ModelResponse::Put(_) | ModelResponse::Delete(..) => {}
+        ModelResponse::Txn(_, all) => all.iter().for_each(|response| seen_values(response, values)),
     }
 }
 
@@ -551,7 +555,7 @@ fn merge_unseen(op: &mut Op, known: &BTreeSet<u32>) {
     }
 }
 
-/// A key that is in an answer but in no request. No state has it.
+/// Stands for a key that is in a response, but in no request of the part. No state has this key.
 const NO_KEY: u32 = u32::MAX;
 
 fn renumber_op(op: &mut Op, numbers: &HashMap<u32, u32>) {
@@ -565,21 +569,21 @@ fn renumber_op(op: &mut Op, numbers: &HashMap<u32, u32>) {
     }
 }
 
-fn renumber_answer(answer: &mut ModelReply, numbers: &HashMap<u32, u32>) {
+fn renumber_response(response: &mut ModelResponse, numbers: &HashMap<u32, u32>) {
     let renumber = |seen: &mut Seen| seen.key = numbers.get(&seen.key).copied().unwrap_or(NO_KEY);
-    match answer {
-        ModelReply::Range(all) | ModelReply::Delete(_, Some(all)) => all.iter_mut().for_each(renumber),
-        ModelReply::Put(Some(Some(previous))) => renumber(previous),
-        ModelReply::Put(_) | ModelReply::Delete(..) => {}
-        ModelReply::Txn(_, all) => all.iter_mut().for_each(|answer| renumber_answer(answer, numbers)),
+    match response {
+        ModelResponse::Range(all) | ModelResponse::Delete(_, Some(all)) => all.iter_mut().for_each(renumber),
+        ModelResponse::Put(Some(Some(previous))) => renumber(previous),
+        ModelResponse::Put(_) | ModelResponse::Delete(..) => {}
+        ModelResponse::Txn(_, all) => all.iter_mut().for_each(|response| renumber_response(response, numbers)),
     }
 }
 
 fn all_keys(history: &History) -> Vec<Vec<u8>> {
     let mut keys = BTreeSet::new();
-    for operation in history.operations.iter().filter(|one| one.end != End::Failed) {
+    for operation in history.operations.iter().filter(|operation| operation.outcome != Outcome::Failed) {
         collect_keys(&operation.request, &mut keys);
-        if let End::Answered { response, .. } = &operation.end {
+        if let Outcome::Completed { response, .. } = &operation.outcome {
             let mut seen = Vec::new();
             super::collect_seen(&response.body, &mut seen);
             keys.extend(seen.into_iter().map(|seen| seen.key.clone()));
@@ -609,7 +613,7 @@ fn may_write(request: &Request) -> bool {
     }
 }
 
-/// True if it may change something without writing a value that could be seen.
+/// Whether the request may delete keys without also writing a value, which a client could have seen.
 fn may_delete(request: &Request) -> bool {
     let puts = |list: &[Request]| list.iter().any(|request| matches!(request, Request::Put { .. }));
     match request {
@@ -632,6 +636,7 @@ fn seen_at(history: &History, request: &Request) -> Option<i64> {
     }
 }
 
+/// Adds to `into` the keys that an operation reads, compares or writes.
 fn touches(op: &Op, into: &mut BTreeSet<u32>) {
     match op {
         Op::Range(keys) | Op::Delete(keys) => into.extend(keys),
@@ -701,18 +706,18 @@ impl Compiler<'_> {
         }
     }
 
-    fn answer(&mut self, body: &Body) -> ModelReply {
+    fn response(&mut self, body: &Body) -> ModelResponse {
         match body {
-            Body::Range(all) => ModelReply::Range(all.iter().map(|kv| self.seen(kv)).collect()),
+            Body::Range(all) => ModelResponse::Range(all.iter().map(|kv| self.seen(kv)).collect()),
             Body::Put { previous } => {
-                ModelReply::Put(previous.as_ref().map(|previous| previous.as_ref().map(|kv| self.seen(kv))))
+                ModelResponse::Put(previous.as_ref().map(|previous| previous.as_ref().map(|kv| self.seen(kv))))
             }
             Body::Delete { deleted, previous } => {
                 let previous = previous.as_ref();
-                ModelReply::Delete(*deleted, previous.map(|all| all.iter().map(|kv| self.seen(kv)).collect()))
+                ModelResponse::Delete(*deleted, previous.map(|all| all.iter().map(|kv| self.seen(kv)).collect()))
             }
             Body::Txn { succeeded, bodies } => {
-                ModelReply::Txn(*succeeded, bodies.iter().map(|body| self.answer(body)).collect())
+                ModelResponse::Txn(*succeeded, bodies.iter().map(|body| self.response(body)).collect())
             }
         }
     }

@@ -1,22 +1,24 @@
-//! The search for an order of requests.
+//! The backtracking search for a linearizable order of calls, for any [`Model`].
+//!
+//! A *call* is one request of the history, and is *placed* once it is in the order that the search is building. The *floor* of a state is its revision, below which no later call can be.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-/// Some calls, and their effect on one copy of the data.
+/// The calls of a history, and their effect on a single copy of the data.
 pub trait Model {
-    /// The copy.
+    /// The state of the data after some calls.
     type State;
-    /// The copy without its revision.
+    /// A state without its revision. The cache of visited states uses it as a key.
     type Data: Hash + Eq;
 
-    /// All calls.
+    /// The time span of each call.
     fn spans(&self) -> Vec<Span>;
 
     /// The state before the first call.
     fn start(&self) -> Self::State;
 
-    /// The possible states after the call with this index in `spans`. There are none if its answer is impossible.
+    /// The possible states after the call with this index in `spans`. The result is empty if `state` does not allow the call's response.
     fn step(&self, state: &Self::State, call: usize) -> Vec<Self::State>;
 
     /// The data and the revision of a state.
@@ -31,15 +33,15 @@ pub trait Model {
 /// When a call may have taken effect.
 #[derive(Clone, Copy, Debug)]
 pub struct Span {
-    /// Its name in a [`SearchError`].
+    /// The number by which a [`SearchError`] refers to this call.
     pub id: usize,
-    /// When it was sent.
+    /// When the request was sent.
     pub begun: u64,
-    /// When it was answered; `None` if the outcome is unknown.
+    /// When the response arrived, or `None` if the outcome is unknown.
     pub ended: Option<u64>,
-    /// Calls are tried in this order first.
+    /// A hint for the order: among the calls that may come next, those with a lower revision are tried first.
     pub revision: Option<i64>,
-    /// Calls without an answer that have the same number have the same effect.
+    /// The equivalence class of a call without a response. Calls of the same class have the same effect.
     pub equivalent: usize,
 }
 
@@ -48,9 +50,9 @@ pub struct Span {
 pub enum SearchError {
     /// The search reached its limit after so many steps.
     OutOfSteps(usize),
-    /// There is none.
+    /// No order explains all responses.
     NoOrder {
-        /// The longest order that explains all answers in it.
+        /// The longest order that explains all responses in it.
         done: Vec<usize>,
         /// The calls that could have come next.
         next: Vec<usize>,
@@ -60,36 +62,36 @@ pub enum SearchError {
 /// One decision of the search: the next call, and the alternatives.
 struct Choice<S> {
     /// The chosen call; none at the beginning.
-    taken: Option<usize>,
+    chosen: Option<usize>,
     /// Possible next calls that were not tried yet, the best one last.
-    rest: Vec<(usize, S)>,
+    untried: Vec<(usize, S)>,
 }
 
 struct Search<'a, M: Model> {
     model: &'a M,
     calls: &'a [Span],
-    /// Calls with an answer, and those without one, each in the order of their beginning.
-    answered: Vec<usize>,
+    /// The calls with a response, sorted by their start time.
+    completed: Vec<usize>,
+    /// The calls without a response, sorted by their start time.
     unknown: Vec<usize>,
     placed: Vec<bool>,
-    /// All of `answered` before this index are placed.
+    /// All calls in `completed` before this index are placed.
     first: usize,
-    /// Visited states: the set of placed calls with an answer, as a sum of random marks, and the keys. For each, how it was
-    /// reached.
-    tried: HashMap<(u128, M::Data), Vec<Tried>>,
+    /// The cache of visited states. Its key is a value of `marks` and the data. Its value lists the ways in which that state was reached.
+    visits: HashMap<(u128, M::Data), Vec<Visit>>,
+    /// A fingerprint of the set of placed calls with a response: the XOR of the [`mark`] of each.
     marks: u128,
-    /// The placed calls without an answer, a bit for each.
+    /// The placed calls without a response, as a bit set over `unknown`.
     unknown_placed: Vec<u64>,
 }
 
-/// How a state was reached: the revision, and the placed calls without an answer. If the same state is reached with more of
-/// these, or at a later revision without a known change in between, nothing new is possible from it.
-struct Tried {
+/// One way in which a state was reached: its revision, and the placed calls without a response. Reaching the same state with more of those calls placed, or at a later revision without a known change in between, allows nothing new.
+struct Visit {
     floor: i64,
     unknown_placed: Vec<u64>,
 }
 
-impl Tried {
+impl Visit {
     fn covers(&self, model: &impl Model, floor: i64, unknown_placed: &[u64]) -> bool {
         model.allows_as_much(self.floor, floor)
             && self.unknown_placed.iter().zip(unknown_placed).all(|(mine, theirs)| mine & !theirs == 0)
@@ -99,33 +101,33 @@ impl Tried {
 /// Finds an order in at most `max_steps` steps. Returns the number of steps.
 ///
 /// # Errors
-/// There is none, or the steps do not suffice.
+/// Fails if there is no such order, or if the steps do not suffice.
 pub fn search(model: &impl Model, max_steps: usize) -> Result<usize, SearchError> {
     let calls = model.spans();
-    let sorted = |answered: bool| {
+    let sorted = |completed: bool| {
         let all = 0..calls.len();
-        let mut list: Vec<usize> = all.filter(|&i| calls[i].ended.is_some() == answered).collect();
+        let mut list: Vec<usize> = all.filter(|&i| calls[i].ended.is_some() == completed).collect();
         list.sort_by_key(|&i| calls[i].begun);
         list
     };
     let mut search = Search {
         model,
         calls: &calls,
-        answered: sorted(true),
+        completed: sorted(true),
         unknown: sorted(false),
         placed: vec![false; calls.len()],
         first: 0,
-        tried: HashMap::new(),
+        visits: HashMap::new(),
         marks: 0,
         unknown_placed: Vec::new(),
     };
     search.unknown_placed = vec![0; search.unknown.len().div_ceil(64)];
     let mut steps = 0;
     let start = model.start();
-    let rest = search.next(&start, &mut steps);
-    let mut path = vec![Choice { taken: None, rest }];
+    let untried = search.next(&start, &mut steps);
+    let mut path = vec![Choice { chosen: None, untried }];
     let (mut furthest, mut stuck_at) = (Vec::new(), search.candidates());
-    // So many calls of `furthest` are still on the path.
+    // The length of the prefix that `furthest` still shares with the path.
     let mut shared = 0;
     while let Some(top) = path.last_mut() {
         if search.is_done() {
@@ -134,24 +136,24 @@ pub fn search(model: &impl Model, max_steps: usize) -> Result<usize, SearchError
         if steps > max_steps {
             return Err(SearchError::OutOfSteps(steps));
         }
-        if let Some((call, state)) = top.rest.pop() {
+        if let Some((call, state)) = top.untried.pop() {
             search.place(call);
             if !search.is_new(&state) {
                 search.remove(call);
                 continue;
             }
-            let rest = search.next(&state, &mut steps);
-            path.push(Choice { taken: Some(call), rest });
+            let untried = search.next(&state, &mut steps);
+            path.push(Choice { chosen: Some(call), untried });
             continue;
         }
         if path.len() > furthest.len() + 1 {
             furthest.truncate(shared);
-            furthest.extend(path[shared + 1..].iter().filter_map(|choice| choice.taken));
+            furthest.extend(path[shared + 1..].iter().filter_map(|choice| choice.chosen));
             shared = furthest.len();
             stuck_at = search.candidates();
         }
         if let Some(choice) = path.pop() {
-            choice.taken.iter().for_each(|&call| search.remove(call));
+            choice.chosen.iter().for_each(|&call| search.remove(call));
         }
         shared = shared.min(path.len().saturating_sub(1));
     }
@@ -161,16 +163,15 @@ pub fn search(model: &impl Model, max_steps: usize) -> Result<usize, SearchError
 
 impl<M: Model> Search<'_, M> {
     fn is_done(&self) -> bool {
-        self.first == self.answered.len()
+        self.first == self.completed.len()
     }
 
-    /// Calls that may come next: those that are not placed, and that no unplaced answered call precedes. Calls with known
-    /// revisions come first, in the order of these, since that is nearly always the right one.
+    /// The calls that may come next: those that are not placed, and that no unplaced completed call precedes. Calls with known revisions come first, sorted by revision, since that is nearly always the right order.
     fn candidates(&self) -> Vec<usize> {
         let mut limit = u64::MAX;
         let mut list = Vec::new();
         let call = |i: usize| &self.calls[i];
-        for &i in self.answered[self.first..].iter().filter(|&&i| !self.placed[i]) {
+        for &i in self.completed[self.first..].iter().filter(|&&i| !self.placed[i]) {
             if call(i).begun > limit {
                 break;
             }
@@ -200,18 +201,18 @@ impl<M: Model> Search<'_, M> {
         list
     }
 
-    /// True if this state was not visited before, or not under conditions that allow as much.
+    /// Records a visit of this state. Returns false if an earlier visit already allowed everything that this one does.
     fn is_new(&mut self, state: &M::State) -> bool {
         let (data, floor) = M::split(state);
-        let tried = self.tried.entry((self.marks, data)).or_default();
-        if tried.iter().any(|tried| tried.covers(self.model, floor, &self.unknown_placed)) {
+        let visits = self.visits.entry((self.marks, data)).or_default();
+        if visits.iter().any(|visit| visit.covers(self.model, floor, &self.unknown_placed)) {
             return false;
         }
-        tried.push(Tried { floor, unknown_placed: self.unknown_placed.clone() });
+        visits.push(Visit { floor, unknown_placed: self.unknown_placed.clone() });
         true
     }
 
-    /// The word and the bit of a call without an answer.
+    /// The word and the bit of a call in `unknown_placed`, or `None` if the call has a response.
     fn bit(&self, call: usize) -> Option<(usize, u64)> {
         let begun = |i: usize| (self.calls[i].begun, i);
         let at = self.unknown.binary_search_by_key(&begun(call), |&i| begun(i)).ok()?;
@@ -224,7 +225,7 @@ impl<M: Model> Search<'_, M> {
             Some((word, bit)) => self.unknown_placed[word] |= bit,
             None => self.marks ^= mark(call),
         }
-        while self.answered.get(self.first).is_some_and(|&i| self.placed[i]) {
+        while self.completed.get(self.first).is_some_and(|&i| self.placed[i]) {
             self.first += 1;
         }
     }
@@ -236,14 +237,14 @@ impl<M: Model> Search<'_, M> {
             None => self.marks ^= mark(call),
         }
         if let Ok(at) =
-            self.answered.binary_search_by_key(&(self.calls[call].begun, call), |&i| (self.calls[i].begun, i))
+            self.completed.binary_search_by_key(&(self.calls[call].begun, call), |&i| (self.calls[i].begun, i))
         {
             self.first = self.first.min(at);
         }
     }
 }
 
-/// A random number for each call. Different sets of calls have different sums, except with negligible probability.
+/// A pseudo-random number for each call. The XOR of these numbers differs between sets of calls, except with negligible probability.
 fn mark(call: usize) -> u128 {
     let half = |which: u8| {
         let mut hasher = DefaultHasher::new();

@@ -24,5 +24,5 @@ pub use process::{Launch, Process, signal};
 pub use random::Random;
 pub use rustix::process::Signal;
 
-/// The longest wait, far more than needed on a busy machine.
+/// The timeout of every wait for a server. It is far longer than even a busy machine needs.
 pub const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,11 +1,8 @@
 //! Links between members that can be cut, stalled and delayed without privileges.
 //!
-//! Each member advertises the address of a TCP proxy, its front, which passes bytes on to the real peer port. The
-//! front knows the caller from the header `X-Server-From`, so each direction of a link can be set separately: bytes
-//! from member 0 to member 1 can be stalled while those from member 1 to member 0 pass, whichever of them has opened
-//! the connection.
+//! Each member advertises the address of a TCP proxy, its *front*, which forwards bytes to the real peer port. The member behind a front is its *owner*, and the member that connects to it is the *caller*. The front identifies the caller by the header `X-Server-From`, so each direction of a link can be set separately: bytes from member 0 to member 1 can be stalled while those from member 1 to member 0 pass, whichever of them has opened the connection.
 //!
-//! Faults add to a lasting [`Distance`]. TCP ends at the front, so its handshake, slow start and losses are not modelled.
+//! A [`Distance`] simulates latency and limited bandwidth. It is permanent, and faults come on top of it. TCP connections terminate at the front, so the handshake, slow start and packet loss are not simulated.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -23,17 +20,17 @@ use crate::Port;
 
 /// The most bytes in flight in one direction of a connection: the default limit of Linux's send buffer.
 const WINDOW: usize = 4 << 20;
-/// A connection may book the bandwidth this far ahead, so that a late wake-up does not leave the link idle.
+/// How far ahead a connection may reserve bandwidth, so that a late wake-up does not leave the link idle.
 const BACKLOG: Duration = Duration::from_millis(10);
-/// More bytes than the head of any request between members has.
+/// An upper bound of the size of the HTTP headers in a request between members.
 const LONGEST_HEAD: usize = 16 << 10;
 
 /// How far the members are from each other. The default adds nothing to loopback.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Distance {
-    /// The members use these in turn. A link has the longer round trip of its two ends.
+    /// The round-trip time of each member. The list repeats if there are more members. A link has the longer round trip of its two ends.
     pub round_trips: Vec<Duration>,
-    /// For each pair of members and each direction, shared by their connections.
+    /// The bandwidth of each direction between two members, which all their connections share. `None` is unlimited.
     pub bits_per_second: Option<u64>,
 }
 
@@ -43,7 +40,7 @@ impl Distance {
         self.round_trips.iter().copied().max().unwrap_or_default()
     }
 
-    /// The flags that etcd advises: a heartbeat per round trip, but at most one per `shortest`, and an election after ten.
+    /// The timing flags that etcd recommends for this distance. The heartbeat interval is the longest round trip, but at least `shortest`. The election timeout is ten heartbeats.
     pub fn timeout_flags(&self, shortest: Duration) -> [String; 2] {
         let heartbeat = self.longest().max(shortest).as_millis();
         [format!("--heartbeat-interval={heartbeat}"), format!("--election-timeout={}", 10 * heartbeat)]
@@ -68,28 +65,28 @@ pub enum Link {
     Slow(Duration),
 }
 
-/// From one member to another, by index.
-type Way = (usize, usize);
+/// One direction of a link: the indexes of the sending and the receiving member.
+type Direction = (usize, usize);
 
 #[derive(Debug, Default)]
 struct State {
     /// All links that are not open.
-    links: BTreeMap<Way, Link>,
+    links: BTreeMap<Direction, Link>,
     /// Indexes by member id.
     indexes: BTreeMap<u64, usize>,
     obstructions: AtomicU64,
     distance: Distance,
-    /// Until when the bandwidth of each link is booked.
-    booked: Mutex<BTreeMap<Way, Instant>>,
+    /// The time until which the bandwidth of each direction is reserved.
+    reserved_until: Mutex<BTreeMap<Direction, Instant>>,
 }
 
 impl State {
-    /// Books the bandwidth for `length` bytes. Returns when they have left, and when they arrive.
-    fn book(&self, (from, to): Way, length: usize, now: Instant) -> (Instant, Instant) {
+    /// Reserves the bandwidth for `length` bytes. Returns when they will have been sent, and when they will arrive.
+    fn reserve(&self, (from, to): Direction, length: usize, now: Instant) -> (Instant, Instant) {
         let distance = &self.distance;
         let seconds = distance.bits_per_second.map_or(0.0, |rate| 8.0 * length as f64 / rate as f64);
-        let mut booked = self.booked.lock().expect("nothing panics under this lock");
-        let sent = booked.entry((from, to)).or_insert(now);
+        let mut reserved_until = self.reserved_until.lock().expect("nothing panics under this lock");
+        let sent = reserved_until.entry((from, to)).or_insert(now);
         *sent = now.max(*sent) + Duration::from_secs_f64(seconds);
         (*sent, *sent + distance.round_trip_of(from).max(distance.round_trip_of(to)) / 2)
     }
@@ -97,16 +94,16 @@ impl State {
     /// The state of the link between the member behind a front and its caller.
     fn between(&self, owner: usize, caller: Option<u64>, inward: bool) -> Link {
         let caller = caller.and_then(|id| self.indexes.get(&id).copied());
-        let concerns = |&(from, to): &Way| {
+        let concerns = |&(from, to): &Direction| {
             let (near, far) = if inward { (to, from) } else { (from, to) };
-            // The caller has not sent its id yet.
+            // A caller that has not sent its id could be any member, so every fault on the owner's links applies to it.
             near == owner && caller.is_none_or(|caller| far == caller)
         };
-        self.links.iter().find(|(way, _)| concerns(way)).map(|(_, link)| *link).unwrap_or_default()
+        self.links.iter().find(|(direction, _)| concerns(direction)).map(|(_, link)| *link).unwrap_or_default()
     }
 }
 
-/// The fronts of a cluster's members.
+/// The proxies between a cluster's members, and the state of each link.
 #[derive(Debug)]
 pub struct Links {
     state: watch::Sender<State>,
@@ -116,12 +113,12 @@ pub struct Links {
 }
 
 impl Links {
-    /// Links without fronts.
+    /// Creates links without a simulated distance. [`Links::add_front`] then adds each member.
     pub fn new() -> Result<Self> {
         Self::over(Distance::default())
     }
 
-    /// As [`Links::new`], between distant members.
+    /// Creates links like [`Links::new`], with a simulated distance between the members.
     pub fn over(distance: Distance) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
@@ -139,13 +136,13 @@ impl Links {
         self.runtime.spawn(async move {
             let Ok(listener) = TcpListener::from_std(listener) else { return };
             while let Ok((caller, _)) = listener.accept().await {
-                tokio::spawn(pass(caller, target, index, state.clone()));
+                tokio::spawn(forward(caller, target, index, state.clone()));
             }
         });
         Ok(())
     }
 
-    /// Sets the id of a member. Until then its links are open.
+    /// Associates a member id with its index, so that the fronts recognize the member as a caller.
     pub fn identify(&self, id: u64, index: usize) {
         self.state.send_modify(|state| {
             state.indexes.insert(id, index);
@@ -186,31 +183,30 @@ impl Links {
     }
 }
 
-/// Passes on the bytes of one connection until it ends or the link is refused.
-async fn pass(caller: TcpStream, target: u16, owner: usize, state: watch::Receiver<State>) {
+/// Forwards the bytes of one connection until it closes or the link is refused.
+async fn forward(caller: TcpStream, target: u16, owner: usize, state: watch::Receiver<State>) {
     let Ok(member) = TcpStream::connect((Ipv4Addr::LOCALHOST, target)).await else { return };
     let _ = (caller.set_nodelay(true), member.set_nodelay(true));
-    // A caller without a name counts as every member. So the link is checked only once the request has begun:
-    // otherwise, while one member is refused, the others could not reconnect to each other either.
+    // An unidentified caller counts as every member. So the link is checked only once the request has begun: otherwise, while one member is refused, the others could not reconnect to each other either.
     let mut head = vec![0; LONGEST_HEAD];
     let Ok(length) = caller.peek(&mut head).await else { return };
     let (from_caller, to_caller) = caller.into_split();
     let (from_member, to_member) = member.into_split();
-    let name = Arc::new(OnceLock::new());
-    let inward = Pump { owner, name: Arc::clone(&name), inward: true, state: state.clone() };
-    let outward = Pump { owner, name: Arc::clone(&name), inward: false, state: state.clone() };
-    inward.read_name(&mut Vec::new(), &head[..length]);
+    let caller_id = Arc::new(OnceLock::new());
+    let inward = Pump { owner, caller_id: Arc::clone(&caller_id), inward: true, state: state.clone() };
+    let outward = Pump { owner, caller_id: Arc::clone(&caller_id), inward: false, state: state.clone() };
+    inward.read_caller_id(&mut Vec::new(), &head[..length]);
     tokio::select! {
         () = inward.run(from_caller, to_member) => {}
         () = outward.run(from_member, to_caller) => {}
-        () = refusal(owner, &name, state) => {}
+        () = wait_until_refused(owner, &caller_id, state) => {}
     }
 }
 
-/// Waits until the link between the two is refused.
-async fn refusal(owner: usize, name: &OnceLock<u64>, mut state: watch::Receiver<State>) {
+/// Waits until the link between the owner and the caller is refused, in either direction.
+async fn wait_until_refused(owner: usize, caller_id: &OnceLock<u64>, mut state: watch::Receiver<State>) {
     let refused = |state: &State| {
-        [true, false].map(|inward| state.between(owner, name.get().copied(), inward)).contains(&Link::Refused)
+        [true, false].map(|inward| state.between(owner, caller_id.get().copied(), inward)).contains(&Link::Refused)
     };
     // An error means that the links were dropped.
     if let Ok(state) = state.wait_for(refused).await {
@@ -218,7 +214,7 @@ async fn refusal(owner: usize, name: &OnceLock<u64>, mut state: watch::Receiver<
     }
 }
 
-/// Tokio's timer rounds up to milliseconds, which would double the round trip between two zones.
+/// Sleeps on a blocking thread. Tokio's timer rounds up to milliseconds, which would double a short round trip, such as that between two availability zones.
 async fn sleep_until(time: Instant) {
     if time > Instant::now() {
         let sleep = move || std::thread::sleep(time.saturating_duration_since(Instant::now()));
@@ -226,12 +222,12 @@ async fn sleep_until(time: Instant) {
     }
 }
 
-/// One direction of one connection.
+/// Forwards one direction of one connection.
 struct Pump {
     owner: usize,
     /// The id of the caller, once it is known.
-    name: Arc<OnceLock<u64>>,
-    /// From the caller to the member behind the front.
+    caller_id: Arc<OnceLock<u64>>,
+    /// True if the bytes flow from the caller to the owner.
     inward: bool,
     state: watch::Receiver<State>,
 }
@@ -246,14 +242,14 @@ impl Pump {
         let send = async move {
             let mut head = Vec::new();
             while let Ok(length @ 1..) = from.read(&mut buffer).await {
-                if self.inward && self.name.get().is_none() {
-                    self.read_name(&mut head, &buffer[..length]);
+                if self.inward && self.caller_id.get().is_none() {
+                    self.read_caller_id(&mut head, &buffer[..length]);
                 }
                 if !self.may_pass().await {
                     break;
                 }
                 let room = window.acquire_many(length as u32).await;
-                let (sent, arrival) = self.book(length);
+                let (sent, arrival) = self.reserve(length);
                 let _ = departures.send((arrival, buffer[..length].to_vec(), room));
                 sleep_until(sent - BACKLOG).await;
             }
@@ -269,16 +265,16 @@ impl Pump {
         let _ = tokio::try_join!(send, deliver);
     }
 
-    /// Callers that are not identified share one link, which has the owner's round trip.
-    fn book(&self, length: usize) -> (Instant, Instant) {
+    /// Reserves bandwidth on this connection's link. Unidentified callers share one link, which has the owner's round trip.
+    fn reserve(&self, length: usize) -> (Instant, Instant) {
         let state = self.state.borrow();
-        let caller = self.name.get().and_then(|id| state.indexes.get(id).copied()).unwrap_or(self.owner);
-        let way = if self.inward { (caller, self.owner) } else { (self.owner, caller) };
-        state.book(way, length, Instant::now())
+        let caller = self.caller_id.get().and_then(|id| state.indexes.get(id).copied()).unwrap_or(self.owner);
+        let direction = if self.inward { (caller, self.owner) } else { (self.owner, caller) };
+        state.reserve(direction, length, Instant::now())
     }
 
-    /// Looks for the header in the bytes so far.
-    fn read_name(&self, head: &mut Vec<u8>, more: &[u8]) {
+    /// Appends `more` to the request's `head`, and sets the caller's id once the header `X-Server-From` is complete.
+    fn read_caller_id(&self, head: &mut Vec<u8>, more: &[u8]) {
         const HEADER: &[u8] = b"x-server-from:";
         if head.len() > LONGEST_HEAD {
             return;
@@ -290,15 +286,15 @@ impl Pump {
         if let Some((value, _)) = rest.split_once("\r\n")
             && let Ok(id) = u64::from_str_radix(value.trim(), 16)
         {
-            let _ = self.name.set(id);
+            let _ = self.caller_id.set(id);
         }
     }
 
-    /// Waits until the link lets bytes pass. False if it was dropped.
+    /// Waits until the link lets bytes pass. Returns false if the link is refused, or if the [`Links`] were dropped.
     async fn may_pass(&mut self) -> bool {
         loop {
             let link =
-                self.state.borrow_and_update().between(self.owner, self.name.get().copied(), self.inward);
+                self.state.borrow_and_update().between(self.owner, self.caller_id.get().copied(), self.inward);
             if link != Link::Open {
                 self.state.borrow().obstructions.fetch_add(1, Ordering::Relaxed);
             }
@@ -324,7 +320,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// Member 0 (id 0xa) calls member 1, which answers each byte with the same byte.
+    /// A connection from member 0 (id 0xa) to member 1, which echoes each byte.
     struct Call {
         links: Links,
         stream: TcpStream,
@@ -395,7 +391,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refused_link_ends_its_connections() {
+    async fn a_refused_link_closes_its_connections() {
         let mut call = call(NAMED).await;
         call.links.set_both(0, 1, Link::Refused);
         assert!(read(&mut call.stream, 1).await.is_err());
@@ -422,12 +418,12 @@ mod tests {
         let round_trips = [2, 2, 80].map(Duration::from_millis).into();
         let distance = Distance { round_trips, bits_per_second: Some(8_000) };
         let (state, now) = (State { distance, ..State::default() }, Instant::now());
-        let arrival = |way| (state.book(way, 1_000, now).1 - now).as_millis();
+        let arrival = |direction| (state.reserve(direction, 1_000, now).1 - now).as_millis();
         assert_eq!([(0, 2), (0, 2), (2, 0), (0, 1)].map(arrival), [1_040, 2_040, 1_040, 1_001]);
     }
 
     #[tokio::test]
-    async fn a_distance_outlasts_healing_and_is_no_fault() {
+    async fn simulated_latency_survives_healing_and_counts_as_no_obstruction() {
         let far = Duration::from_millis(50);
         let distance = Distance { round_trips: vec![far, Duration::ZERO], bits_per_second: None };
         let mut call = call_over(distance, NAMED).await;

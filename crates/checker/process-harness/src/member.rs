@@ -6,12 +6,12 @@ use anyhow::Result;
 
 use crate::{Launch, Port};
 
-/// The name, ports and directory of a member, which last from one of its processes to the next.
+/// The name, ports and directory of a member, which stay the same across its restarts.
 #[derive(Debug)]
 pub struct Member {
-    /// Its name.
+    /// The value of `--name`.
     pub name: String,
-    /// Its data directory.
+    /// The value of `--data-dir`.
     pub directory: PathBuf,
     /// The port for clients without TLS.
     pub client: Port,
@@ -19,25 +19,25 @@ pub struct Member {
     pub secure: Option<Port>,
     /// The port for peers.
     pub peer: Port,
-    /// The port that it advertises to its peers instead, where a proxy listens.
+    /// The port of a proxy, which the member advertises to its peers instead of `peer`.
     pub front: Option<Port>,
     /// True if peers connect with TLS.
     pub peer_tls: bool,
     /// The value of `--initial-cluster`.
-    pub founders: String,
+    pub initial_cluster: String,
     /// The value of `--initial-cluster-state`; empty for the default.
     pub state: &'static str,
-    /// The value of `--replica-of`; empty unless it is a replica.
+    /// The value of `--replica-of`; empty unless the server is a replica.
     pub sources: String,
     /// See [`Launch::log`].
     pub log: Option<PathBuf>,
 }
 
 impl Member {
-    /// The only member of a new cluster, on free ports.
+    /// Creates the settings of a single-member cluster, on free ports.
     ///
     /// # Errors
-    /// If no port is free.
+    /// Fails if no port is free.
     pub fn new(name: &str, directory: &Path) -> Result<Self> {
         Ok(Self::on_ports(name, directory, Port::reserve()?, Port::reserve()?))
     }
@@ -47,7 +47,7 @@ impl Member {
         Self {
             name: name.to_owned(),
             directory: directory.to_owned(),
-            founders: format!("{name}={}", peer.url()),
+            initial_cluster: format!("{name}={}", peer.url()),
             client,
             secure: None,
             peer,
@@ -59,15 +59,15 @@ impl Member {
         }
     }
 
-    /// Makes these members the founders of one cluster.
-    pub fn found<'a>(members: impl IntoIterator<Item = &'a mut Member>) {
+    /// Makes these members the initial members of one cluster, by giving all the same `--initial-cluster`.
+    pub fn form_cluster<'a>(members: impl IntoIterator<Item = &'a mut Member>) {
         let members: Vec<&mut Member> = members.into_iter().collect();
-        let founders = members.iter().map(|member| format!("{}={}", member.name, member.advertised()));
-        let founders = founders.collect::<Vec<_>>().join(",");
-        members.into_iter().for_each(|member| member.founders.clone_from(&founders));
+        let initial_cluster = members.iter().map(|member| format!("{}={}", member.name, member.advertised()));
+        let initial_cluster = initial_cluster.collect::<Vec<_>>().join(",");
+        members.into_iter().for_each(|member| member.initial_cluster.clone_from(&initial_cluster));
     }
 
-    /// The peer URL that it advertises.
+    /// The peer URL that the member advertises.
     pub fn advertised(&self) -> String {
         self.peer_url(self.front.as_ref().unwrap_or(&self.peer))
     }
@@ -76,7 +76,7 @@ impl Member {
         if self.peer_tls { port.secure_url() } else { port.url() }
     }
 
-    /// Its command line for `program`. `flags` come last, and the last of a repeated flag counts.
+    /// The member's command line for `program`. `flags` come last, so they override the member's own flags.
     pub fn launch(&self, program: &Path, flags: &[String]) -> Launch {
         let (client, peer) = (self.client.url(), self.peer_url(&self.peer));
         let secure = self.secure.as_ref().map(|port| format!(",{}", port.secure_url())).unwrap_or_default();
@@ -88,7 +88,7 @@ impl Member {
             &self.directory,
             [&listened, &client],
             [&peer, &advertised],
-            &self.founders,
+            &self.initial_cluster,
         );
         arguments.extend(optional.map(|(flag, value)| format!("--{flag}={value}")));
         arguments.extend_from_slice(flags);
@@ -96,13 +96,13 @@ impl Member {
     }
 }
 
-/// The flags of a member whose URLs the caller chooses. `founders` has `name=URL` of all founders.
-pub fn member_flags(name: &str, data: &Path, client: &str, peer: &str, founders: &str) -> Vec<String> {
-    usual_flags(name, data, [client; 2], [peer; 2], founders)
+/// The flags of a member whose URLs the caller chooses. `initial_cluster` has `name=URL` for each initial member.
+pub fn member_flags(name: &str, data: &Path, client: &str, peer: &str, initial_cluster: &str) -> Vec<String> {
+    usual_flags(name, data, [client; 2], [peer; 2], initial_cluster)
 }
 
 /// `clients` and `peers` each have the URLs to listen on, and those to advertise.
-fn usual_flags(name: &str, data: &Path, clients: [&str; 2], peers: [&str; 2], founders: &str) -> Vec<String> {
+fn usual_flags(name: &str, data: &Path, clients: [&str; 2], peers: [&str; 2], initial_cluster: &str) -> Vec<String> {
     let data = data.display().to_string();
     let flags = [
         ("name", name),
@@ -111,14 +111,14 @@ fn usual_flags(name: &str, data: &Path, clients: [&str; 2], peers: [&str; 2], fo
         ("advertise-client-urls", clients[1]),
         ("listen-peer-urls", peers[0]),
         ("initial-advertise-peer-urls", peers[1]),
-        ("initial-cluster", founders),
+        ("initial-cluster", initial_cluster),
     ];
     flags.iter().map(|(flag, value)| format!("--{flag}={value}")).collect()
 }
 
-/// The place of the leader among members that tell their id, that of their leader, and their term: if all agree.
-pub fn agreed_leader(told: &[(u64, u64, u64)]) -> Option<usize> {
-    let &(_, leader, term) = told.first()?;
-    let agree = told.iter().all(|&(_, other, at)| (other, at) == (leader, term));
-    told.iter().position(|&(id, _, _)| agree && id == leader)
+/// Returns the index of the leader in `statuses`, if all members report the same leader and term. Each status is a member's id, the id of its leader, and its term.
+pub fn agreed_leader(statuses: &[(u64, u64, u64)]) -> Option<usize> {
+    let &(_, leader, term) = statuses.first()?;
+    let agree = statuses.iter().all(|&(_, other, at)| (other, at) == (leader, term));
+    statuses.iter().position(|&(id, _, _)| agree && id == leader)
 }

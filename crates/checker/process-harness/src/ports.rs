@@ -1,7 +1,6 @@
-//! Ports that stay free while a server is down.
+//! Reserves TCP ports for test servers, so that a port stays free while its server is down.
 //!
-//! The system may give a port of its ephemeral range to any outgoing connection, and a restarted server then finds its
-//! port taken. These ports lie below that range. A locked file marks each one that is in use, for other test processes.
+//! The kernel may give a port of its ephemeral range to any outgoing connection, and a restarted server would then find its port in use. Reserved ports therefore lie below that range. Each has a locked file, which keeps other test processes from using it.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -11,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, Result, bail};
 
-/// The lowest port. Most services of the machine use lower ones.
+/// The lowest port that is reserved. Most services of the machine use lower ports.
 const LOWEST: u32 = 10_000;
 
 /// A port of 127.0.0.1 that no other test uses while this value exists.
@@ -22,13 +21,13 @@ pub struct Port {
 }
 
 impl Port {
-    /// Reserves a port on which nobody listens.
+    /// Reserves a port that has no listener.
     ///
     /// # Errors
-    /// If there is none, or the directory of the lock files cannot be used.
+    /// Fails if no port is free, or if the directory of the lock files cannot be used.
     pub fn reserve() -> Result<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        let ports = lowest_of_the_system().saturating_sub(LOWEST);
+        let ports = first_ephemeral_port().saturating_sub(LOWEST);
         // Each process begins at another port, so that it seldom finds a locked file.
         let first = std::process::id().wrapping_mul(97);
         for _ in 0..ports {
@@ -43,7 +42,7 @@ impl Port {
     /// Reserves this port, unless it is reserved already or has a listener.
     ///
     /// # Errors
-    /// If the directory of the lock files cannot be used.
+    /// Fails if the directory of the lock files cannot be used.
     pub fn claim(number: u16) -> Result<Option<Self>> {
         let path = lock_directory()?.join(number.to_string());
         let lock = File::options().create(true).truncate(false).write(true).open(&path);
@@ -51,27 +50,27 @@ impl Port {
         let Some(Ok(listener)) = port.lock.try_lock().ok().map(|()| TcpListener::bind(port.address())) else {
             return Ok(None);
         };
-        // A child that another thread is starting has copies of all descriptors until its `exec`, so closing is not enough.
+        // The probe's listener is shut down, not just closed. A child that another thread is starting has copies of all descriptors until its `exec`, and would keep the port bound.
         let _ = TcpStream::from(OwnedFd::from(listener)).shutdown(Shutdown::Both);
         Ok(Some(port))
     }
 
-    /// Its number.
+    /// The port number.
     pub fn number(&self) -> u16 {
         self.number
     }
 
-    /// Its address.
+    /// The socket address on 127.0.0.1.
     pub fn address(&self) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.number).into()
     }
 
-    /// Its URL.
+    /// The `http` URL of the port.
     pub fn url(&self) -> String {
         format!("http://{}", self.address())
     }
 
-    /// Its URL with TLS.
+    /// The `https` URL of the port.
     pub fn secure_url(&self) -> String {
         format!("https://{}", self.address())
     }
@@ -79,7 +78,7 @@ impl Port {
 
 impl Drop for Port {
     fn drop(&mut self) {
-        // Closing is not enough; see `claim`.
+        // Closing the file would not release the lock while a child that is being started has a copy of the descriptor.
         let _ = self.lock.unlock();
     }
 }
@@ -91,8 +90,8 @@ fn lock_directory() -> Result<PathBuf> {
     Ok(directory)
 }
 
-/// The first ephemeral port.
-fn lowest_of_the_system() -> u32 {
+/// The first port of the kernel's ephemeral range, or Linux's default if that is unknown or too low.
+fn first_ephemeral_port() -> u32 {
     let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
     let lowest = range.split_whitespace().next().and_then(|lowest| lowest.parse().ok());
     lowest.filter(|lowest| *lowest > LOWEST + 1_000).unwrap_or(32_768)
@@ -104,13 +103,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserved_ports_differ_and_lie_below_those_of_the_system() {
+    fn reserved_ports_are_distinct_and_below_the_ephemeral_range() {
         let ports: Vec<Port> = (0..50).map(|_| Port::reserve().unwrap()).collect();
         let mut numbers: Vec<u16> = ports.iter().map(Port::number).collect();
         numbers.sort_unstable();
         numbers.dedup();
         assert_eq!(numbers.len(), 50);
-        assert!(numbers.iter().all(|&number| u32::from(number) < lowest_of_the_system()));
+        assert!(numbers.iter().all(|&number| u32::from(number) < first_ephemeral_port()));
     }
 
     #[test]

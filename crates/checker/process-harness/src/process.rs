@@ -1,9 +1,6 @@
-//! The launcher of all servers of tests and benchmarks.
+//! Starts, signals and kills the server processes of tests and benchmarks.
 //!
-//! The owner of a [`Process`] kills it when dropped, also while a test panics. A test process that is killed itself
-//! cannot, and would leave its servers running. So on Linux `setpriv` has the kernel kill each server when its parent
-//! ends. The kernel means the parent's *thread*, and a runtime ends threads, so one thread that lives as long as the
-//! process starts all servers.
+//! Dropping a [`Process`] kills the server, also while a test panics. A test process that is killed drops nothing, and would leave its servers running. So on Linux, `setpriv` makes the kernel kill each server when its parent exits. For the kernel the parent is the *thread* that started the server, and a runtime's threads can exit early. One thread that lives as long as the test process therefore starts all servers.
 //!
 //! A server writes its log straight to a file. That costs a benchmark no thread, and a test can read a line as soon as the
 //! server has written it.
@@ -23,37 +20,37 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
 use crate::TIMEOUT;
 
-/// The log lines of servers and proxies that accept clients.
+/// The log messages by which a server or a proxy reports that it accepts clients.
 const READY: [&str; 3] =
     ["ready to serve client requests", "ready to proxy client requests", "started gRPC proxy"];
 
-/// How to start a process, as often as needed. Its standard input is empty, and its standard output is discarded.
+/// The description of a process, which can be started repeatedly. Its standard input is empty, and its standard output is discarded.
 #[derive(Clone, Debug)]
 pub struct Launch {
     /// The executable.
     pub program: PathBuf,
-    /// Its command line.
+    /// The arguments of the executable.
     pub arguments: Vec<String>,
-    /// Variables beside those of this process.
+    /// Environment variables in addition to those of this process.
     pub environment: Vec<(String, String)>,
     /// The file to which standard error is appended. Without one, the log lasts as long as the [`Process`].
     pub log: Option<PathBuf>,
 }
 
 impl Launch {
-    /// Starts it through a program that sets something up and then executes the rest of its arguments, such as `taskset`.
+    /// Wraps the command in a program such as `taskset`, which sets something up and then executes the rest of its arguments.
     pub fn through(self, wrapper: &str, arguments: &[&str]) -> Self {
-        let own = arguments.iter().map(|&argument| argument.to_owned());
-        let arguments = own.chain([self.program.display().to_string()]).chain(self.arguments).collect();
+        let wrapper_arguments = arguments.iter().map(|&argument| argument.to_owned());
+        let arguments = wrapper_arguments.chain([self.program.display().to_string()]).chain(self.arguments).collect();
         Self { program: wrapper.into(), arguments, ..self }
     }
 
-    /// Starts it, without waiting for anything.
+    /// Starts the process, and does not wait until it is ready.
     ///
     /// # Errors
-    /// If there is no such program, or the log cannot be opened.
+    /// Fails if the program does not exist, or if the log cannot be opened.
     pub fn spawn(&self) -> Result<Process> {
-        // `setpriv` would start, and a missing program would look like one that ended at once.
+        // Without this check `setpriv` would start, and a missing program would look like one that exited at once.
         if self.program.is_absolute() && !self.program.exists() {
             bail!("{} does not exist", self.program.display());
         }
@@ -68,36 +65,36 @@ impl Launch {
         }
         command.args(&self.arguments).envs(self.environment.iter().cloned());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log.try_clone()?);
-        let child = parent(command).with_context(|| format!("starting {}", self.program.display()))?;
-        Ok(Process { child, log, log_start, log_stays: self.log.is_some() })
+        let child = spawn_from_lasting_thread(command).with_context(|| format!("starting {}", self.program.display()))?;
+        Ok(Process { child, log, log_start, keeps_log: self.log.is_some() })
     }
 }
 
-/// A started server. It is killed and reaped when this is dropped. Until then its id is not reused, even if it has exited.
+/// A started server. It is killed and reaped when this value is dropped. Until then its process ID is not reused, even if it has exited.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
     log: File,
     /// The offset of this process's first line.
     log_start: u64,
-    /// If false, a test that panics prints the end of the log.
-    log_stays: bool,
+    /// Whether the log file outlives the process. If it does not, a test that panics prints the end of the log.
+    keeps_log: bool,
 }
 
 impl Process {
-    /// [`Launch::spawn`] with a temporary log.
+    /// Starts a process like [`Launch::spawn`], with a temporary log.
     ///
     /// # Errors
-    /// If there is no such program.
+    /// Fails if the program does not exist.
     pub fn spawn(program: &Path, arguments: &[String], environment: &[(String, String)]) -> Result<Self> {
         let (arguments, environment) = (arguments.to_vec(), environment.to_vec());
         Launch { program: program.to_owned(), arguments, environment, log: None }.spawn()
     }
 
-    /// Waits until it has logged that it accepts clients.
+    /// Waits until the server has logged that it accepts clients.
     ///
     /// # Errors
-    /// Its log, if it has exited or takes too long.
+    /// Fails with the server's log if the server exits, or is not ready within [`TIMEOUT`].
     pub fn ready(&self) -> Result<()> {
         let mut offset = self.log_start;
         self.ready_when(TIMEOUT, || {
@@ -109,10 +106,10 @@ impl Process {
     /// Waits until `is_ready` returns true.
     ///
     /// # Errors
-    /// Its log, if it has exited or takes longer than `limit`.
+    /// Fails with the server's log if the server exits, or is not ready within `limit`.
     pub fn ready_when(&self, limit: Duration, mut is_ready: impl FnMut() -> bool) -> Result<()> {
         let settled = poll(limit, || {
-            // In this order, since a server may become ready and exit between two polls.
+            // The exit status is read first, since a server may become ready and exit between two polls, and then counts as ready.
             let status = self.ended();
             if is_ready() { Some(Ok(())) } else { status.map(Err) }
         });
@@ -127,30 +124,30 @@ impl Process {
     /// Waits for the exit of a server that must refuse to start. Returns its exit status and its log.
     ///
     /// # Errors
-    /// If it serves, or does not exit.
+    /// Fails if the server becomes ready, or does not exit.
     pub fn refusal(self) -> Result<(ExitStatus, String)> {
         let status = self.ready().err().and_then(|_| self.ended());
         Ok((status.context("the server does not refuse to start")?, self.log().join("\n")))
     }
 
-    /// Its id.
+    /// The process ID.
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// The lines that it has logged so far.
+    /// The lines that the process has logged so far.
     pub fn log(&self) -> Vec<String> {
         let mut offset = self.log_start;
         self.read_lines(&mut offset).lines().map(str::to_owned).collect()
     }
 
-    /// The last of those lines, for the message of a failure.
+    /// The last 20 lines of the log, for an error message.
     pub fn log_tail(&self) -> String {
         let lines = self.log();
         lines[lines.len().saturating_sub(20)..].join("\n")
     }
 
-    /// Reads the log from `offset` on, and advances that. A line that is still being written is left out.
+    /// Reads the log from `offset` on, and advances `offset`. A line that is still being written is left out.
     fn read_lines(&self, offset: &mut u64) -> String {
         let is_complete = self.ended().is_some();
         let length = self.log.metadata().map_or(0, |metadata| metadata.len());
@@ -163,15 +160,15 @@ impl Process {
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    /// Sends it a signal, which does nothing if it has exited.
+    /// Sends a signal to the process, which has no effect if it has exited.
     ///
     /// # Errors
-    /// If the system refuses.
+    /// Fails if the kernel refuses the signal.
     pub fn signal(&self, with: Signal) -> Result<()> {
         signal(self.id(), with)
     }
 
-    /// Its exit status, once it has exited.
+    /// The exit status, or `None` while the process runs. The process is not reaped.
     pub fn ended(&self) -> Option<ExitStatus> {
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         let status = waitid(WaitId::Pid(Pid::from_child(&self.child)), options).ok()??;
@@ -179,10 +176,10 @@ impl Process {
         status.exit_status().map(|code| code << 8).or(status.terminating_signal()).map(ExitStatus::from_raw)
     }
 
-    /// Waits for its exit.
+    /// Waits until the process exits.
     ///
     /// # Errors
-    /// Its log, if it takes too long.
+    /// Fails with the end of the log if the process does not exit within [`TIMEOUT`].
     pub fn wait(&self) -> Result<ExitStatus> {
         poll(TIMEOUT, || self.ended())
             .with_context(|| format!("the server does not exit:\n{}", self.log_tail()))
@@ -191,7 +188,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        if std::thread::panicking() && !self.log_stays {
+        if std::thread::panicking() && !self.keeps_log {
             eprintln!("the log of process {} ends:\n{}", self.id(), self.log_tail());
         }
         let _ = self.child.kill();
@@ -211,30 +208,32 @@ fn poll<T>(limit: Duration, mut check: impl FnMut() -> Option<T>) -> Option<T> {
     }
 }
 
-type Order = (Command, Sender<std::io::Result<Child>>);
+/// A command to start, and the channel for the result.
+type SpawnRequest = (Command, Sender<std::io::Result<Child>>);
 
-/// Starts it from a thread that exists until the test process ends.
-fn parent(command: Command) -> Result<Child> {
-    static ORDERS: OnceLock<Mutex<Sender<Order>>> = OnceLock::new();
-    let orders = ORDERS.get_or_init(|| {
-        let (orders, received) = channel::<Order>();
+/// Starts a command from a thread that lives until the test process exits.
+fn spawn_from_lasting_thread(command: Command) -> Result<Child> {
+    static REQUESTS: OnceLock<Mutex<Sender<SpawnRequest>>> = OnceLock::new();
+    let requests = REQUESTS.get_or_init(|| {
+        let (requests, received) = channel::<SpawnRequest>();
         std::thread::spawn(move || {
-            for (mut command, answer) in received {
-                let _ = answer.send(command.spawn());
+            for (mut command, result_sender) in received {
+                let _ = result_sender.send(command.spawn());
             }
         });
-        Mutex::new(orders)
+        Mutex::new(requests)
     });
-    let (answer, started) = channel();
-    orders
+    let (result_sender, started) = channel();
+    requests
         .lock()
         .expect("sending does not panic")
-        .send((command, answer))
+        .send((command, result_sender))
         .ok()
         .context("the starter ended")?;
     Ok(started.recv().context("the starter ended")??)
 }
 
+/// The path of a `setpriv` that supports `--pdeathsig`, if this machine has one.
 fn setpriv() -> Option<&'static Path> {
     static FOUND: OnceLock<Option<PathBuf>> = OnceLock::new();
     FOUND
@@ -242,8 +241,8 @@ fn setpriv() -> Option<&'static Path> {
             let paths = std::env::var_os("PATH").unwrap_or_else(|| OsString::from("/usr/bin"));
             let found = std::env::split_paths(&paths).map(|directory| directory.join("setpriv"));
             found.filter(|path| path.is_file()).find(|path| {
-                let asked = Command::new(path).args(["--pdeathsig", "KILL", "--", "true"]).output();
-                asked.is_ok_and(|output| output.status.success())
+                let probe = Command::new(path).args(["--pdeathsig", "KILL", "--", "true"]).output();
+                probe.is_ok_and(|output| output.status.success())
             })
         })
         .as_deref()
@@ -252,12 +251,12 @@ fn setpriv() -> Option<&'static Path> {
 /// Sends a signal to a process that this one has started.
 ///
 /// # Errors
-/// If it has ended.
+/// Fails if the process no longer exists.
 pub fn signal(pid: u32, signal: Signal) -> Result<()> {
     let pid = Pid::from_raw(pid.try_into()?).context("a process has an id")?;
     kill_process(pid, signal)?;
     if signal == Signal::STOP {
-        // The other threads run until one has handled the signal. `NOWAIT` leaves an exit status to the owner.
+        // The process's other threads keep running until one has handled the signal, so this waits for the stop. `NOWAIT` leaves an exit status for the owner to collect.
         waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)?;
     }
     Ok(())
@@ -274,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_has_its_own_whole_lines_of_a_shared_log_and_its_exit_status() {
+    fn a_process_reports_its_own_log_lines_and_exit_status() {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");
         let (status, text) = shell("echo no >&2; exit 3", Some(log.clone())).refusal().unwrap();

@@ -1,9 +1,8 @@
-//! Random numbers from a seed.
+//! Reproducible pseudo-random numbers for tests.
 
 use std::fmt::Debug;
 
-/// A generator (SplitMix64): the same seed gives the same numbers on every machine. Its state is public, and at first the
-/// seed.
+/// A SplitMix64 generator: the same seed gives the same numbers on every machine. The field is the generator's state, which starts as the seed.
 #[derive(Clone, Debug)]
 pub struct Random(pub u64);
 
@@ -44,12 +43,12 @@ impl Random {
         self.below(100) < percent
     }
 
-    /// One of these items.
+    /// Picks an item, each with the same probability.
     pub fn pick<T: Clone>(&mut self, from: &[T]) -> T {
         from[self.below(from.len())].clone()
     }
 
-    /// One of these items, with probabilities by weight.
+    /// Picks an item, with a probability proportional to its weight.
     pub fn weighted<T: Clone>(&mut self, from: &[(usize, T)]) -> T {
         let mut left = self.below(from.iter().map(|(weight, _)| weight).sum::<usize>());
         let chosen = from.iter().find(|(weight, _)| {
@@ -75,8 +74,7 @@ impl Random {
 mod tests {
     use super::*;
 
-    /// Seeds are written down in tests and docs, so the sequence never changes. These are the numbers of the published
-    /// algorithm.
+    /// Tests and docs cite seeds, so the sequence must never change. The expected numbers are those of the published algorithm.
     #[test]
     fn a_seed_gives_the_numbers_of_splitmix64() {
         let mut random = Random::new(1_234_567);
@@ -88,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn items_come_as_often_as_they_weigh() {
+    fn weighted_picks_follow_their_weights() {
         let (mut random, mut times) = (Random::new(1), [0; 3]);
         (0..10_000).for_each(|_| times[random.weighted(&[(1, 0), (0, 1), (3, 2)])] += 1);
         assert!((2_200..2_800).contains(&times[0]) && times[1] == 0, "{times:?}");

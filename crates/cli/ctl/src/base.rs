@@ -1,4 +1,4 @@
-//! What every command needs: its line, its settings, its output and its exit code.
+//! What every command needs: its parsed command line, its settings, its output and its exit code.
 
 pub mod cleanup;
 pub(crate) mod client;
@@ -6,13 +6,14 @@ pub(crate) mod command;
 pub mod default_signals;
 pub(crate) mod failure;
 pub(crate) mod flags;
+pub(crate) mod human;
 pub(crate) mod log;
 pub(crate) mod output;
 pub(crate) mod password;
 pub mod progress;
 pub mod scratch;
 pub(crate) mod selectors;
-pub(crate) mod sheet;
+pub(crate) mod table;
 pub(crate) mod shell;
 pub(crate) mod signals;
 pub(crate) mod terminal;

@@ -1,11 +1,25 @@
-//! The clients for people and scripts: `etcdctl`, and Cairn's own commands.
+//! The command-line clients: `etcdctl`, and Cairn's own commands that connect to a cluster.
 //!
-//! **Problem.** Scripts, charts and habits call `etcdctl` by name and read what it prints.
+//! **Problem.** Scripts, Helm charts and operators call `etcdctl` by name, and depend on what it prints.
 //!
-//! **Idea.** The same commands, flags, environment variables, output and exit codes, in the binary of the server. In
-//! a pipe the output is etcdctl's, byte for byte. A terminal also gets colours, progress and hints.
+//! **Idea.** The server's binary has the same commands, flags, environment variables, output and exit codes. In a pipe the output is etcdctl's, byte for byte. A terminal also gets colours, progress and hints. `cairn` offers etcdctl's commands too, as *aliases* with a few more checks, beside commands of its own.
 //!
-//! A module uses only those below it in this table, which a test checks.
+//! **Terms.**
+//!
+//! - A [`Call`] is a parsed command line, and a [`Failure`] is an error message with an exit code. A *family* is a command with subcommands.
+//! - A *printed command* is a command line that one command prints for the operator to run next, such as the one that resumes an undo.
+//! - A *replica* is a server that copies a cluster without being a member. A *standby* is a replica that is kept for promotion.
+//! - A *tenant* is a key prefix with its own quota. A *folder* is a key prefix that ends with a separator, usually a slash.
+//! - An *overview* is the response to Cairn's `Overview` RPC, a more detailed status of one server.
+//! - A *link* is a connection to one server whose identity is known. An endpoint is *named* if it is in `--endpoints`.
+//! - A *scan* contacts all members of a cluster. Its *anchor* is the server whose member list it uses.
+//! - A *fingerprint* is a checksum of a part of the history. It distinguishes a cluster from a *twin*: another cluster with the same IDs.
+//! - A *plan* lists what `undo` or `import` will write, with one *step* for each key. An undo restores the state at revision `to` (`--to`),
+//!   and reverts changes up to revision `seen` (`--seen`), at which the plan was made. Keys that were written after `seen` are left alone.
+//! - For Kubernetes' data, a *root* is an API server's `--etcd-prefix`, and a *definition* is a CustomResourceDefinition. A *container* is a
+//!   Namespace or a definition: deleting it deletes the objects in it. The *mark* is the write that sets an object's `deletionTimestamp`.
+//!
+//! **Layers.** A module uses only the modules below it in this table, which a test checks.
 //!
 //! | module | what it does |
 //! |---|---|
@@ -27,12 +41,12 @@ mod reading;
 mod tree;
 mod writing;
 
-pub use base::command::{Call, Command, Run, group, inherited, is_borrowed, names};
+pub use base::command::{Call, Command, Run, group, inherited, is_etcdctl_alias, names};
 pub use base::failure::Failure;
 pub use base::flags::CONNECTION;
 pub use base::output::{require_redirection, table};
 pub use base::password::prompt as prompt_password;
-pub use base::sheet::readable;
+pub use base::human::readable;
 pub use base::{cleanup, default_signals, progress, scratch};
 pub use commands::data::backup_now::BACKUP_NOW;
 pub use commands::data::migrate::{MIGRATE_CLUSTER, MIGRATE_FINISH};

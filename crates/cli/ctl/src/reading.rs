@@ -2,7 +2,7 @@
 
 pub(crate) mod authors;
 pub(crate) mod backups;
-pub(crate) mod moment;
+pub(crate) mod point_in_time;
 pub(crate) mod pages;
 pub(crate) mod roots;
 pub(crate) mod scope;

@@ -1,12 +1,11 @@
-//! Finds the command of a line in a tree, parses its flags, and runs it.
+//! Finds the command that a command line names in a tree of commands, parses its flags, and runs it.
 //!
-//! Scripts read the messages, so there are two forms. After a mistake, a client prints its usage, as etcdctl does. A command for
-//! files names `--help`, as etcdutl does.
+//! Scripts read the error messages, so they keep etcd's two forms. After an invalid command line, a command that connects to a cluster (a *client*) prints its usage, as etcdctl does. A command for files points to `--help`, as etcdutl does.
 
 use go_compat::command::{arguments, find, help, known, nearest_flag, usage};
 use go_compat::flags::Flags;
 
-use crate::base::command::{Call, Command, Run, group, inherited, is_borrowed, is_client, names};
+use crate::base::command::{Call, Command, Run, group, inherited, is_etcdctl_alias, is_client, names};
 use crate::base::failure::{self, ERROR, Failure};
 use crate::base::flags::GLOBAL;
 use crate::base::{output, selectors};
@@ -26,7 +25,7 @@ pub fn with_etcdctl(root: &Command) -> Command {
 fn merged(own: &[Command], others: &[Command], group: &'static str) -> &'static [Command] {
     let renamed = |text: &str| -> &'static str { text.replace("etcdctl ", "cairn ").leak() };
     let mut all: Vec<Command> = own.iter().map(|command| Command { ..*command }).collect();
-    // `cairn help` is the server's.
+    // etcdctl's `help` is left out, because the crate `cairn` provides `cairn help`.
     for other in others.iter().filter(|other| other.name() != "help") {
         match all.iter_mut().find(|command| command.name() == other.name()) {
             Some(taken) => taken.below = merged(taken.below, other.below, ""),
@@ -45,7 +44,7 @@ fn merged(own: &[Command], others: &[Command], group: &'static str) -> &'static 
     all.leak()
 }
 
-/// Runs a line, which does not have the program's name. Returns what is left to print to standard output.
+/// Runs a command line, given without the program's name. Returns what is left to print to standard output.
 ///
 /// # Errors
 /// The line is invalid, or the command fails.
@@ -67,7 +66,7 @@ pub fn perform(root: &'static Command, line: &[String]) -> Result<String, Failur
     Ok(String::new())
 }
 
-/// Parses a line. It names a command that can run, or asks for help.
+/// Parses a command line. The result names a command that can run, or requests help.
 ///
 /// # Errors
 /// A command or a flag is unknown, or a value is invalid.
@@ -76,7 +75,7 @@ pub fn parse(root: &'static Command, line: &[String]) -> Result<Call, Failure> {
     let path = inherited(&path);
     let command = path[path.len() - 1];
     let is_etcdctl = root.name() == "etcdctl";
-    // Before the flags, which are those of the command that was meant.
+    // An unknown command is reported before the flags are parsed, because they belong to the command that was meant, and would cause a misleading error.
     if let Some(word) = arguments(&path, &rest).first().map(|at| &rest[*at]) {
         if is_etcdctl && path.len() == 1 {
             return Err(unknown_to_etcdctl(word));
@@ -91,13 +90,13 @@ pub fn parse(root: &'static Command, line: &[String]) -> Result<Call, Failure> {
     match (command.run, args.first()) {
         _ if flags.is_set("help") => {}
         _ if is_etcdctl && command.name() == "completion" => {
-            completion::check(&args).map_err(|message| mistake(&path, &message))?;
+            completion::check(&args).map_err(|message| usage_failure(&path, &message))?;
         }
         _ if is_etcdctl => {}
         (Some(_), None) => {}
         (Some(_), Some(_)) if accepts_arguments => {}
         (None, None) if root.name() == "etcdutl" => {}
-        (None, None) => return Err(mistake(&path, "a command is missing")),
+        (None, None) => return Err(usage_failure(&path, "a command is missing")),
         (None, Some(word)) if word == "help" => {
             // `etcdutl help snapshot` is `etcdutl snapshot --help`.
             let others = line.iter().filter(|word| *word != "help").cloned();
@@ -105,15 +104,15 @@ pub fn parse(root: &'static Command, line: &[String]) -> Result<Call, Failure> {
         }
         (_, Some(word)) => return Err(unknown_command(&path, word, command.like(word).first().copied())),
     }
-    if !is_etcdctl && !is_borrowed(command) && !flags.is_set("help") {
+    if !is_etcdctl && !is_etcdctl_alias(command) && !flags.is_set("help") {
         selectors::check(&flags)?;
     }
-    // The requests in a `txn` are etcdctl's too.
-    let root = if is_borrowed(command) { &ETCDCTL } else { path[0] };
+    // An alias gets etcdctl's tree as its root, because `txn` looks up the requests in its input there.
+    let root = if is_etcdctl_alias(command) { &ETCDCTL } else { path[0] };
     Ok(Call { name: command.name(), flags, args, line: line.to_vec(), root, path })
 }
 
-/// Where `cairn` has a command that a family lacks: in etcdctl's family of that name, or at the top.
+/// Suggests where `cairn` has the subcommand `word` that a family lacks: in etcdctl's family of the same name, or at the top level.
 fn elsewhere(path: &[&'static Command], word: &str) -> Option<String> {
     let [root, family] = path else { return None };
     if root.name() != "cairn" || family.run.is_some() {
@@ -123,7 +122,7 @@ fn elsewhere(path: &[&'static Command], word: &str) -> Option<String> {
     if below(&ETCDCTL, family.name()).and_then(|family| below(family, word)).is_some() {
         return Some(format!("cairn ctl {} {word}", family.name()));
     }
-    // `tenant ls` is about tenants, not keys.
+    // Commands for keys are not suggested: a user who types `tenant ls` wants tenants, and not `cairn ls`.
     below(root, word).filter(|top| top.group != group::KEYS).map(|_| format!("cairn {word}"))
 }
 
@@ -132,8 +131,8 @@ fn ends_in_client(path: &[&'static Command]) -> bool {
 }
 
 /// The failure for an invalid line.
-fn mistake(path: &[&'static Command], message: &str) -> Failure {
-    // There, the exit code 1 means a violation.
+fn usage_failure(path: &[&'static Command], message: &str) -> Failure {
+    // For `check linearizability`, the exit code 1 means a violation, so an invalid command line needs another code.
     let gives_verdict = path.last().is_some_and(|last| last.usage == linearizability::COMMAND.usage);
     let code = if gives_verdict { faulttest::NO_VERDICT } else { ERROR };
     match ends_in_client(path) {
@@ -153,7 +152,7 @@ fn invalid_flag(path: &[&'static Command], mut message: String) -> Failure {
         Some(near) => message += &format!("\nDid you mean --{near}?"),
         None => {}
     }
-    mistake(path, &message)
+    usage_failure(path, &message)
 }
 
 fn unknown_command(path: &[&'static Command], word: &str, meant: Option<&str>) -> Failure {
@@ -164,7 +163,7 @@ fn unknown_command(path: &[&'static Command], word: &str, meant: Option<&str>) -
     if let Some(meant) = meant.filter(|_| path[0].name() == "cairn") {
         message += &format!("{separator}Did you mean {meant}?");
     }
-    mistake(path, &message)
+    usage_failure(path, &message)
 }
 
 fn unknown_to_etcdctl(word: &str) -> Failure {
@@ -191,7 +190,7 @@ fn page(path: &[&'static Command]) -> String {
     help(path).split_inclusive('\n').filter(|line| !is_hidden(line)).collect()
 }
 
-/// `etcdctl help COMMAND`.
+/// Prints the output of `etcdctl help COMMAND`.
 fn print_help_about(words: &[String]) -> Result<(), Failure> {
     let (path, rest) = find(&ETCDCTL, words);
     if rest.is_empty() || path.len() > 1 {

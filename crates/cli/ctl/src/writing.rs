@@ -1,4 +1,4 @@
-//! Plans changes to keys, checks their size, asks for consent, and writes them.
+//! Plans changes to keys, checks their size, obtains the user's consent, and writes them.
 
 pub(crate) mod consent;
 pub(crate) mod plan;

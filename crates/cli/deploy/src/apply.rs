@@ -2,10 +2,10 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `facts`, `refusals`, `fitness`, `plan` | decide, without any I/O |
-//! | `run` | takes one step at a time, on a `World` |
-//! | `site`, `observe`, `sealed`, `cluster`, `ssh`, `remote/*.sh` | are the real world |
-//! | `model` | is another, which fails at every step |
+//! | `facts`, `refusals`, `fitness`, `plan` | decide what to do, without any I/O |
+//! | `run` | performs one step at a time, through the trait `World` |
+//! | `real_world`, `observe`, `sealed`, `cluster`, `ssh`, `remote/*.sh` | implement `World` for real machines |
+//! | `model` | implements `World` in memory for tests, and injects a fault at every step |
 
 mod cluster;
 mod facts;
@@ -17,7 +17,7 @@ mod plan;
 mod refusals;
 mod run;
 mod sealed;
-mod site;
+mod real_world;
 mod ssh;
 
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ use facts::{Goal, Hosts};
 use plan::Plan;
 use run::{UNFINISHED, World as _};
 use sealed::Seal;
-use site::Site;
+use real_world::RealWorld;
 use ssh::Session;
 
 /// `cairn apply`.
@@ -128,34 +128,34 @@ fn converge(
     packages: BTreeMap<String, Vec<u8>>,
 ) -> Result<String, String> {
     let (dir, is_dry) = (Folder::named(call), call.flags.is_set("dry-run"));
-    let mut site = Site {
+    let mut real_world = RealWorld {
         dir,
         goal,
         files,
         packages,
         sessions: BTreeMap::new(),
         reused: Hosts::new(),
-        silent: Hosts::new(),
+        unresponsive: Hosts::new(),
         seal: Seal::new(goal)?,
         cluster: Cluster::new(&dir.join("certs"))?,
         has_snapshot: false,
         began: Instant::now(),
     };
-    connect(call, &mut site)?;
-    let (goal, mut plan) = fitness::first_plan(goal, &site.inspect()?)
+    connect(call, &mut real_world)?;
+    let (goal, mut plan) = fitness::first_plan(goal, &real_world.inspect()?)
         .map_err(|why| format!("{why}\nNo machine was changed."))?;
-    print(&mut site, &plan);
+    print(&mut real_world, &plan);
 
     if !is_dry {
         confirm(call, &plan)?;
         let has_steps = !plan.steps.is_empty();
-        plan = run::run(&mut site, &goal, &plan, call.flags.duration("timeout")).map_err(|why| {
+        plan = run::run(&mut real_world, &goal, &plan, call.flags.duration("timeout")).map_err(|why| {
             format!(
                 "{why}\n`cairn apply` stopped early. Fix the problem above, and run the same command again."
             )
         })?;
         if has_steps {
-            print(&mut site, &plan);
+            print(&mut real_world, &plan);
         }
     }
     let mut folder = Folder::open(dir)?;
@@ -168,7 +168,7 @@ fn converge(
         .to_owned())
 }
 
-/// Also rewrites the derived files, except in a dry run. That records their digests before any machine has them.
+/// Reads the goal, and each machine's files, from the folder. Except in a dry run, it also rewrites the derived files, which records their digests before any machine has them.
 fn read_folder(call: &Call, dir: &Path) -> Result<(Goal, BTreeMap<String, Files>), Failure> {
     let mut folder = Folder::open(dir)?;
     let lists = folder.lists()?;
@@ -195,7 +195,7 @@ fn read_folder(call: &Call, dir: &Path) -> Result<(Goal, BTreeMap<String, Files>
     if !call.flags.is_set("dry-run") {
         folder.write(&files)?;
     }
-    // Only the step that creates the cluster installs other settings.
+    // The wanted settings always have the state `existing`. Only the step that creates the cluster installs `new`.
     let exists = folder.shared.get(STATE) == "existing";
     folder.shared.set(STATE, "existing");
     let mut configs = BTreeMap::new();
@@ -231,13 +231,13 @@ fn read_folder(call: &Call, dir: &Path) -> Result<(Goal, BTreeMap<String, Files>
     Ok((goal, files))
 }
 
-/// One machine after the other, since `ssh` may ask questions. The listed ones come first.
-fn connect(call: &Call, site: &mut Site) -> Result<(), String> {
-    let (goal, run, mut password) = (site.goal, files::random(2)?, None);
+/// Opens an SSH session to each machine, and locks the machine unless this is a dry run. The sessions are opened one after the other, since `ssh` may prompt the operator. Listed machines come before removed ones.
+fn connect(call: &Call, real_world: &mut RealWorld) -> Result<(), String> {
+    let (goal, run, mut password) = (real_world.goal, files::random(2)?, None);
     for host in goal.contacted() {
         let is_absent = goal.history.absent.contains(host);
         let opened = match Session::open(host, call.flags.text("ssh-user"), &mut password) {
-            // Its address may belong to somebody else by now.
+            // A refused login at a removed, absent machine does not end the run, because its address may belong to another owner by now.
             Err(why) if is_absent => Err(why),
             result => result?,
         };
@@ -250,7 +250,7 @@ fn connect(call: &Call, site: &mut Site) -> Result<(), String> {
                     ));
                 }
                 Ok((twin, _)) if !twin.is_empty() => {
-                    site.reused.insert(host.clone());
+                    real_world.reused.insert(host.clone());
                     continue;
                 }
                 Ok((_, session)) if call.flags.is_set("dry-run") => Ok(session),
@@ -263,18 +263,18 @@ fn connect(call: &Call, site: &mut Site) -> Result<(), String> {
         if let (Err(why), false) = (&session, is_absent) {
             eprintln!("warning: {host} is unreachable: {why}");
         }
-        site.sessions.insert(host.clone(), session);
+        real_world.sessions.insert(host.clone(), session);
     }
     Ok(())
 }
 
-fn print(site: &mut Site, plan: &Plan) {
+fn print(real_world: &mut RealWorld, plan: &Plan) {
     if !plan.steps.is_empty() {
-        site.report("Plan:");
-        (1..).zip(&plan.steps).for_each(|(number, step)| site.report(&format!("{number:3}. {}", step.text)));
-        plan.left.values().for_each(|why| site.report(&format!("Left out of the plan: {why}.")));
+        real_world.report("Plan:");
+        (1..).zip(&plan.steps).for_each(|(number, step)| real_world.report(&format!("{number:3}. {}", step.text)));
+        plan.left_out.values().for_each(|why| real_world.report(&format!("Left out of the plan: {why}.")));
     }
-    plan.notes.iter().for_each(|note| site.report(&format!("Note: {note}.")));
+    plan.notes.iter().for_each(|note| real_world.report(&format!("Note: {note}.")));
 }
 
 fn confirm(call: &Call, plan: &Plan) -> Result<(), String> {

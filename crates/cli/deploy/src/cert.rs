@@ -1,4 +1,4 @@
-//! `cairn cert`: single certificates, and the flags that use them.
+//! `cairn cert`: issues single certificates, and prints the flags that use them.
 
 pub(super) mod record;
 mod revoke;
@@ -44,7 +44,7 @@ pub static COMMANDS: [Command; 5] = [
     revoke::REVOKE,
 ];
 
-/// Makes the files, and returns their names and the flags for them.
+/// Creates the certificate and its key. Returns the text with their file names, and with the flags that use them.
 fn run(call: &Call) -> Result<String, Failure> {
     let kind = call.name;
     let dir = call.flags.text("dir");
@@ -90,8 +90,8 @@ fn run(call: &Call) -> Result<String, Failure> {
                 error => error.to_string(),
             }
         })?;
-    let (authority, _) = holder.authority();
-    let [ca, cert, key] = [format!("{dir}/{authority}.crt"), cert, key].map(|file| quoted(&file));
+    let (ca_name, _) = holder.ca_names();
+    let [ca, cert, key] = [format!("{dir}/{ca_name}.crt"), cert, key].map(|file| quoted(&file));
     let flags = match holder {
         Holder::Server(_) => {
             format!("--cert-file {cert} --key-file {key} --trusted-ca-file {ca} --client-cert-auth")
@@ -110,7 +110,7 @@ fn run(call: &Call) -> Result<String, Failure> {
     ))
 }
 
-/// Reads `--days`.
+/// Returns a signer for the CAs in `ca_dir`, with the lifetime in `--days`.
 pub(super) fn signer<'a>(call: &Call, ca_dir: &'a Path) -> Result<Signer<'a>, Failure> {
     match u16::try_from(call.flags.uint("days")) {
         Ok(days @ 1..=3650) => Ok(Signer { ca_dir, days }),
@@ -137,7 +137,7 @@ fn all_hosts(given: &[String]) -> Result<Vec<String>, Failure> {
     Ok(hosts)
 }
 
-/// The host in a name, an address, `host:port` or a URL. None if no certificate can be valid for it.
+/// Extracts the host from a name, an address, `host:port` or a URL. Returns `None` if no certificate can be valid for that host.
 pub(super) fn host(item: &str) -> Option<&str> {
     let item = item.trim();
     let authority = match item.split_once("://") {
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_are_understood_or_refused() {
+    fn valid_hosts_are_parsed_and_invalid_ones_refused() {
         let given =
             ["10.0.0.1,a.example.", "10.0.0.2:2379", "https://b:2379/", "[fd00::1]:2379", "fd00::2", "*.c"];
         let hosts = all_hosts(&given.map(str::to_owned)).ok().unwrap();
@@ -207,17 +207,17 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_replaced_unasked() {
+    fn a_certificate_is_overwritten_only_with_force() {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path().to_str().unwrap();
-        let said = call(&["client", "ann", "--dir", dir]).unwrap();
-        assert!(said.contains(&format!("--cacert {dir}/ca.crt --cert {dir}/ann.crt")), "{said}");
+        let output = call(&["client", "ann", "--dir", dir]).unwrap();
+        assert!(output.contains(&format!("--cacert {dir}/ca.crt --cert {dir}/ann.crt")), "{output}");
         let refused = call(&["client", "ann", "--dir", dir]).unwrap_err().message.unwrap();
         assert_eq!(refused, format!("{dir}/ann.crt already exists; pass --force to overwrite it"));
-        let said = call(&["client", "ann", "--dir", dir, "--force"]).unwrap();
-        assert!(!said.contains("ca.key"), "the authority stays: {said}");
+        let output = call(&["client", "ann", "--dir", dir, "--force"]).unwrap();
+        assert!(!output.contains("ca.key"), "the authority stays: {output}");
         assert!(call(&["client", "../ann", "--dir", dir]).is_err());
-        let said = call(&["peer", "10.0.0.1", "--dir", dir, "--name", "a"]).unwrap();
-        assert!(said.contains("peer-ca.key") && said.contains("--peer-cert-file"), "{said}");
+        let output = call(&["peer", "10.0.0.1", "--dir", dir, "--name", "a"]).unwrap();
+        assert!(output.contains("peer-ca.key") && output.contains("--peer-cert-file"), "{output}");
     }
 }

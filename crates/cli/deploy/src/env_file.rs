@@ -1,4 +1,4 @@
-//! Files of variables, as systemd's `EnvironmentFile=` reads them, and the correction of what people type into them.
+//! Parses files of variables as systemd's `EnvironmentFile=` does. Also corrects shell syntax that operators type into such files, and that systemd would misread, such as `export` and trailing comments.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,9 +25,9 @@ pub(crate) struct Assignment {
     pub line: usize,
     pub name: String,
     pub value: String,
-    /// It begins with `export`, so systemd ignores it.
+    /// Whether the line begins with `export`, which makes systemd ignore it.
     pub is_exported: bool,
-    /// Where a shell would see a comment in the value.
+    /// The offset in `value` at which a shell would see the start of a comment.
     comment: Option<usize>,
     has_open_quote: bool,
 }
@@ -38,9 +38,9 @@ impl Assignment {
             && self.name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
     }
 
-    /// Reads the value at the start of `text`, and returns its length there.
+    /// Reads the value at the start of `text` into `self`, and returns how many bytes of `text` it occupies.
     fn read_value(&mut self, text: &str) -> usize {
-        // Quotes count only until the first bare character. `kept` excludes bare blanks at the end.
+        // A quote opens a string only before the first unquoted (bare) character. `kept` is the length of the value without unquoted blanks at its end.
         let (mut chars, mut quote, mut is_bare, mut kept) = (text.char_indices(), None, false, 0);
         let end = loop {
             let Some((at, c)) = chars.next() else { break text.len() };
@@ -71,8 +71,8 @@ impl Assignment {
         end
     }
 
-    /// The intended value, as every release accepts it. No error shows a secret.
-    pub(crate) fn meant(&self) -> Result<String, String> {
+    /// The value that the operator intended, without a trailing comment, and in a spelling that every release accepts. No error message shows a secret.
+    pub(crate) fn intended_value(&self) -> Result<String, String> {
         let (name, flag) = (&self.name, flag_of(&self.name));
         if !self.has_name() || self.value.contains('\0') {
             return Err("expected NAME=VALUE, or a comment that begins with #".to_owned());
@@ -128,13 +128,13 @@ pub(crate) fn assignments(text: &str) -> Vec<Assignment> {
     found
 }
 
-/// What a service gets from the file.
+/// The variables that systemd gives a service from this file.
 pub(crate) fn variables(text: &str) -> Variables {
     let counted = assignments(text).into_iter().filter(|one| one.has_name() && !one.is_exported);
     counted.map(|one| (one.name, one.value)).collect()
 }
 
-/// A line that systemd and shells read alike.
+/// Formats an assignment so that systemd and shells read the same value.
 pub(crate) fn line(name: &str, value: &str) -> String {
     let escaped = value.chars().flat_map(|c| "\"\\`$".contains(c).then_some('\\').into_iter().chain([c]));
     match value.contains('\'') {
@@ -143,16 +143,16 @@ pub(crate) fn line(name: &str, value: &str) -> String {
     }
 }
 
-/// The text in which systemd reads what was meant. An error has the number of the line.
+/// Rewrites a file so that systemd reads the intended values. An error has the line number and the reason.
 pub(crate) fn corrected(text: &str) -> Result<String, (usize, String)> {
     let (mut result, mut end) = (String::new(), 0);
-    // Before version 254, systemd continues a comment that ends with a backslash.
+    // Before version 254, systemd continues a comment that ends with a backslash on the next line, so a space is added after the backslash.
     let comments = |text: &str| text.replace("\\\n", "\\ \n");
     for one in assignments(text) {
-        let meant = one.meant().map_err(|why| (one.line, why))?;
+        let intended_value = one.intended_value().map_err(|why| (one.line, why))?;
         result += &comments(&text[end..one.span.start]);
         result.extend(one.comment.map(|at| format!("{}\n", one.value[at..].trim_matches([' ', '\t', '\\']))));
-        result += &line(&one.name, &meant);
+        result += &line(&one.name, &intended_value);
         end = one.span.end;
     }
     Ok(result + &comments(&text[end..]))
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn every_value_survives_and_a_correction_is_final() {
+    fn values_round_trip_and_correction_is_idempotent() {
         testkit::seeds::each(0..20_000, |seed| {
             let mut random = testkit::Random::new(seed);
             let pieces =
@@ -188,9 +188,9 @@ mod tests {
             let text = String::from_iter((0..random.below(9)).map(|_| random.pick(&pieces)));
             assert_eq!(variables(&corrected(&line("A", &text)).unwrap())["A"], text);
             if let Ok(once) = corrected(&text) {
-                let meant =
-                    assignments(&text).into_iter().map(|one| (one.name.clone(), one.meant().unwrap()));
-                assert_eq!(variables(&once), meant.collect(), "{text:?}");
+                let intended_value =
+                    assignments(&text).into_iter().map(|one| (one.name.clone(), one.intended_value().unwrap()));
+                assert_eq!(variables(&once), intended_value.collect(), "{text:?}");
                 assert_eq!(corrected(&once).unwrap(), once, "{text:?}");
             }
         });

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use sha2::{Digest as _, Sha256};
 
-/// The files of a machine that come from the CAs. A running server reloads them.
+/// The files of a machine that come from the CAs. A running server reloads them. Other code relies on this order: the two CAs, the certificates with their keys, and the two revocation lists, each time with the clients' first.
 pub(crate) const ISSUED: [&str; 8] =
     ["ca.crt", "peer-ca.crt", "server.crt", "server.key", "peer.crt", "peer.key", "ca.crl", "peer-ca.crl"];
 pub(crate) const SHARED: &str = "cluster.env";
@@ -16,7 +16,7 @@ pub(crate) const SHARED: &str = "cluster.env";
 pub(crate) const PRIVATE: u32 = 0o600;
 pub(crate) const PUBLIC: u32 = 0o644;
 
-/// The folder of `cairn init` whose CAs are in `certs`.
+/// Returns the cluster folder that `certs` belongs to, if `certs` is the `certs` directory of one.
 pub(crate) fn cluster_of(certs: &Path) -> Option<PathBuf> {
     let spellings = [certs.to_owned(), certs.canonicalize().ok()?];
     let mut above = spellings.iter().filter(|path| path.ends_with("certs")).filter_map(|path| path.parent());
@@ -49,7 +49,7 @@ pub(crate) fn is_list(name: &str) -> bool {
     ISSUED[6..].contains(&name)
 }
 
-/// So many random words of 64 bits, in hexadecimal.
+/// Returns `words` random 64-bit words, as one hexadecimal string.
 pub(crate) fn random(words: usize) -> Result<String, String> {
     let hex = (0..words).map(|_| getrandom::u64().map(|word| format!("{word:016x}")));
     hex.collect::<Result<_, _>>()
@@ -72,7 +72,7 @@ pub(crate) fn all(dir: &Path) -> Result<BTreeMap<String, Vec<u8>>, String> {
     wanted.map(|(name, path)| Ok((name, bytes(&path)?))).collect()
 }
 
-/// Reads a text, as any editor saves it. A missing file counts as empty.
+/// Reads a text file in UTF-8 or UTF-16, with either kind of line ending. A missing file counts as empty.
 pub(crate) fn read(file: &Path) -> Result<String, String> {
     let bytes = match fs::read(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -86,7 +86,7 @@ pub(crate) fn read(file: &Path) -> Result<String, String> {
     }
 }
 
-/// Replaces a file atomically, unless it has these contents.
+/// Replaces a file atomically, unless it already has these contents.
 pub(crate) fn write(
     dir: &Path,
     name: &str,

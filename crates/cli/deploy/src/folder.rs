@@ -1,7 +1,6 @@
-//! The folder of a cluster.
+//! Reads and writes the cluster folder.
 //!
-//! Its state is `cluster.env`, the machines' own lines, the certificates with their record, and `machines.json`. Every run derives the
-//! other files from them, so it also completes an interrupted one. It writes only the files that change.
+//! The folder's state consists of `cluster.env`, the lines that the operator has added to each machine's `cairn.env`, the certificates with their record, and `machines.json`. Every run derives the other files from that state, so it also completes an interrupted run. Only files that change are written.
 
 mod check;
 pub(crate) mod texts;
@@ -22,15 +21,15 @@ use texts::{JOIN, STANDBYS, Shared};
 pub(crate) const DIR: Flag =
     flag("dir", Kind::Text, "cairn-cluster", "the cluster folder, which has the certificates and settings");
 pub(crate) const SETTINGS: &str = "cairn.env";
-/// The user of kube-apiserver.
+/// The name of kube-apiserver's user.
 pub(crate) const KUBERNETES: &str = "kubernetes";
 
 const DASHBOARD: &str = include_str!("../../../../docs/reference/dashboard.json");
 const CLIENT: &str = "client.env";
 const HISTORY: &str = "machines.json";
-/// What only the first run creates.
+/// The files that only the first run creates, and that cannot be derived again.
 const STATE: [&str; 5] = [SHARED, "certs/ca.crt", "certs/ca.key", "certs/peer-ca.crt", "certs/peer-ca.key"];
-/// What lies beside the machines' folders.
+/// The names in the cluster folder that are not machines' directories, and so cannot be hosts.
 const RESERVED: [&str; 6] = [SHARED, HISTORY, "certs", CLIENT, "prometheus", "steps.txt"];
 
 /// The contents of a machine's `/etc/cairn`, by file name.
@@ -39,25 +38,25 @@ pub(crate) type Files = BTreeMap<String, Vec<u8>>;
 /// The contents of [`HISTORY`].
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct FolderHistory {
-    /// The machines that `apply` has yet to remove, and to see disabled or revoked.
+    /// The machines that were removed from the folder, and that `apply` has not yet seen disabled or revoked.
     pub removed: BTreeSet<String>,
-    /// Those of them that are out of the cluster, but were unreachable.
+    /// The machines in `removed` that are out of the cluster, but were unreachable.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub absent: BTreeSet<String>,
     /// The digests of the files that the folder has had for each machine, since all machines last matched it.
     pub written: BTreeMap<String, BTreeSet<String>>,
-    /// Whether they ever have. Until then, they can have earlier certificates and lists of machines, which 0.5.0 did not record.
+    /// Whether all machines have ever matched the folder. Until then, they can have earlier certificates and lists of machines, which Cairn 0.5.0 did not record.
     pub is_complete: bool,
-    /// `apply` has begun to create the cluster, and has not yet seen it with authentication.
+    /// Whether `apply` has begun to create the cluster, and has not yet seen authentication enabled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_creating: bool,
-    /// `cairn init --runbook-url`. It is no part of `cluster.env`, whose changes restart the members.
+    /// The value of `cairn init --runbook-url`. It is not in `cluster.env`, because a change of that file restarts the members.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub runbook_url: String,
 }
 
 impl FolderHistory {
-    /// Machines that are listed again no longer count as removed.
+    /// Stops counting the `listed` machines as removed, because the folder has them again.
     pub(crate) fn forget(&mut self, listed: &[String]) {
         [&mut self.removed, &mut self.absent]
             .into_iter()
@@ -67,7 +66,7 @@ impl FolderHistory {
 
 pub(crate) struct Folder {
     pub dir: PathBuf,
-    /// An absolute path.
+    /// The absolute path of the directory with the CAs.
     pub certs: PathBuf,
     pub shared: Shared,
     pub history: FolderHistory,
@@ -75,13 +74,13 @@ pub(crate) struct Folder {
 }
 
 impl Folder {
-    /// `--dir`, or the working directory if that is such a folder.
+    /// The path of the folder: `--dir`, or without that flag the working directory if it is a cluster folder.
     pub(crate) fn named(call: &Call) -> &Path {
         let is_inside = !call.flags.is_given("dir") && STATE.iter().all(|name| Path::new(name).exists());
         Path::new(if is_inside { "." } else { call.flags.text("dir") })
     }
 
-    /// Locks and reads a folder, or begins a new one. Fails if a part of the state is lost, since the members would reject its replacement.
+    /// Locks and reads a folder, or begins a new one. Fails if one of the [`STATE`] files is lost, since the members would reject a replacement.
     pub(crate) fn open(dir: &Path) -> Result<Folder, String> {
         let certs = std::path::absolute(dir).map_err(|error| format!("--dir: {error}"))?.join("certs");
         let record = Record::open(&certs, &files::machines(&certs))?;
@@ -106,7 +105,7 @@ impl Folder {
                 .map_err(|error| format!("{HISTORY} is damaged ({error}): {advice}, or delete it"))?,
         };
         let mut folder = Folder { dir: dir.to_owned(), certs, shared, history, record };
-        // They may have been copied by hand.
+        // The digests of the machines' files are recorded, because the operator may have copied these files to the machines by hand.
         for machine in files::machines(&folder.certs) {
             folder
                 .remember(&machine.file_name().unwrap_or_default().to_string_lossy(), &files::all(&machine)?);
@@ -179,7 +178,7 @@ impl Folder {
         [&mut members, &mut standbys]
             .iter_mut()
             .for_each(|list| list.retain(|host| machines.contains_key(host)));
-        // Its paths differ in each copy of the folder. While they work, they are no reason to rewrite it.
+        // The paths in `client.env` differ in each copy of the folder. The file is rewritten only if they no longer work, or if the endpoints have changed.
         if self.client_setting("ETCDCTL_ENDPOINTS") != texts::endpoints(&members)
             || !Path::new(&self.client_setting("ETCDCTL_CACERT")).exists()
         {
@@ -203,7 +202,7 @@ impl Folder {
         all.into_iter().rfind(|one| one.name == name).map(|one| one.value).unwrap_or_default()
     }
 
-    /// What a checkout has done to the folder.
+    /// Returns a warning if the CA's private key is world-readable, as it is after a git checkout.
     pub(crate) fn warnings(&self) -> String {
         let is_open = |path: &Path| path.metadata().is_ok_and(|file| file.permissions().mode() & 0o005 != 0);
         if ![&self.dir, &self.certs, &self.certs.join("ca.key")].iter().all(|path| is_open(path)) {
@@ -223,7 +222,7 @@ impl Folder {
     }
 }
 
-/// Adds what git must leave out to the folder's `.gitignore`: snapshots, which have all data, and the paths of this copy.
+/// Adds to the folder's `.gitignore` what must not be committed: snapshots, which have all data, and `client.env`, which has the paths of this copy.
 pub(crate) fn keep_out_of_git(dir: &Path) -> Result<(), String> {
     let mut text = read(&dir.join(".gitignore"))?;
     for pattern in ["*.db", "*.db.part", "/client.env"] {
@@ -235,7 +234,7 @@ pub(crate) fn keep_out_of_git(dir: &Path) -> Result<(), String> {
     write(dir, ".gitignore", &text, PUBLIC)
 }
 
-/// Identifies settings, whatever their spelling, and whether or not they may create a cluster.
+/// A digest of settings that ignores their spelling, and `ETCD_INITIAL_CLUSTER_STATE`. The lists of machines are included only with `counts_lists`.
 pub(crate) fn settings_digest(variables: &Variables, counts_lists: bool) -> String {
     let pairs = variables.iter().filter(|(name, _)| !uncounted(counts_lists).contains(&name.as_str()));
     digest(String::from_iter(pairs.map(|(name, value)| format!("{name}={value}\0"))).as_bytes())

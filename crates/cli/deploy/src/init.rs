@@ -98,7 +98,7 @@ fn run(call: &Call) -> Result<String, Failure> {
         }
         is_renewed
     });
-    notes += folder.record.gap().unwrap_or_default();
+    notes += folder.record.incomplete_warning().unwrap_or_default();
     let (mut machines, warnings) = folder.settings(&hosts)?;
     eprint!("{warnings}");
     folder.record.check_lists(&files::machines(&certs))?;
@@ -142,7 +142,7 @@ fn hosts_in(words: &[String]) -> Result<Vec<String>, Failure> {
     parse_hosts(&words.join(",")).map_err(Failure::args)
 }
 
-/// A list of members must be complete, or the machines of a second cluster would join the first.
+/// Applies the hosts, `--standby`, `--remove` and `--promoted` to the folder's lists of machines. If hosts are given, they must include all current members; otherwise machines that were meant as a second cluster would join the first.
 fn change_lists(call: &Call, folder: &mut Folder) -> Result<(), Failure> {
     let ([mut members, mut standbys], dir) = (folder.lists()?, folder.dir.display());
     let (given, added, removed) = (hosts_in(&call.args)?, listed(call, "standby")?, listed(call, "remove")?);

@@ -20,10 +20,10 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which the members' states are polled during such a wait.
 const POLL: Duration = Duration::from_millis(1);
 
-/// How long a removed member keeps running, so that it can respond to the request that removed it (etcd's number).
+/// How long a removed member keeps running, so that it can respond to the request that removed it. etcd uses the same delay.
 const REMOVED_DELAY: Duration = Duration::from_secs(1);
 
-/// The ready line, and the response to every control.
+/// The cluster's state as JSON. It is printed when the cluster is ready, and is the response to every control.
 #[derive(Debug, Serialize)]
 pub(crate) struct Status {
     /// The client URLs of all members.
@@ -77,7 +77,7 @@ pub(crate) struct Cluster {
     nodes: Vec<Node>,
     directory: TempDir,
     control_url: String,
-    /// The highest revision that was seen. It outlasts the members that had it.
+    /// The highest revision that was seen. It is still reported after the members that had it are killed.
     revision: i64,
 }
 
@@ -109,9 +109,9 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts a member. Waits until it has applied its own log and so knows the member list, unless that list is trivial.
+    /// Starts a member, and waits until it has applied its own log and so knows the member list. The first start of a single member needs no such wait.
     async fn start_node(&mut self, index: usize) -> Result<(), Error> {
-        let founders: BTreeMap<_, _> =
+        let initial_cluster: BTreeMap<_, _> =
             self.nodes.iter().map(|node| (node.name.clone(), vec![node.peer_url()])).collect();
         let node = &mut self.nodes[index];
         let is_first_start = node.id == 0;
@@ -124,8 +124,8 @@ impl Cluster {
                 data.display()
             )));
         }
-        node.start(self.directory.path(), &founders)?;
-        if let Some(process) = node.process.as_ref().filter(|_| founders.len() > 1 || !is_first_start) {
+        node.start(self.directory.path(), &initial_cluster)?;
+        if let Some(process) = node.process.as_ref().filter(|_| initial_cluster.len() > 1 || !is_first_start) {
             let member = process.handle.member();
             let committed = member.raft_status().hard_state.commit.0;
             poll_until(|| member.raft().applied() >= committed).await;
@@ -187,7 +187,7 @@ impl Cluster {
     /// Stops a member that was removed.
     ///
     /// # Errors
-    /// The member has failed instead.
+    /// The member has ended because it failed, not because it was removed.
     pub(crate) fn retire(&mut self, index: usize, ended: Ended) -> Result<(), Error> {
         let node = &mut self.nodes[index];
         node.set(State::Removed);
@@ -337,7 +337,7 @@ impl Cluster {
     fn running(&self) -> impl Iterator<Item = (&Node, &Process)> {
         let running = self.nodes.iter().filter(|node| node.state == State::Running);
         let running = running.filter_map(|node| Some((node, node.process.as_ref()?)));
-        // A removed member runs a little longer.
+        // A removed member keeps running for `REMOVED_DELAY`, but no longer counts.
         running.filter(|(node, _)| !self.is_removed(node.id))
     }
 
@@ -367,7 +367,7 @@ impl Cluster {
         }
     }
 
-    /// Whether most voters are running, by the newest member list of a running member.
+    /// Whether a majority of the voters is running, by the newest member list of a running member.
     fn has_quorum(&self) -> bool {
         let members = self.running().map(|(_, process)| process.handle.member());
         let Some(newest) = members.max_by_key(|member| member.raft().applied()) else { return false };
@@ -432,7 +432,7 @@ impl Cluster {
             if has_quorum && node.state == State::Running && is_running(follows) {
                 is_settled &= Some(follows) == leader;
             } else {
-                // A leader that can be reached may have heartbeats on the way, which would undo the hint.
+                // Shorten the election timeout only if the member leads itself, or cannot reach its leader. Heartbeats of a reachable leader would reset the timeout anyway.
                 if follows == node.id || node.state != State::Running || !is_running(follows) {
                     process.controls().suspect_leader();
                 }

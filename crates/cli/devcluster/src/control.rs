@@ -1,4 +1,4 @@
-//! The controls, and how they are written in a URL.
+//! The controls, which are the requests that a test sends to the control port, and how they are parsed from a URL.
 
 use std::time::Duration;
 
@@ -26,11 +26,11 @@ pub(crate) const NAMES: [&str; 15] = [
 /// A fault of one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// Its connections are broken, and its ports refuse new ones.
+    /// The member's connections are broken, and its ports refuse new ones.
     Killed,
-    /// Its clock and all its connections stall.
+    /// The member's clock and all its connections stall.
     Paused,
-    /// Its connections to other members stall. Clients still reach it.
+    /// The member's connections to other members stall. Clients still reach it.
     Partitioned,
 }
 
@@ -38,6 +38,7 @@ pub(crate) enum Fault {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Control {
     Status,
+    /// Advances the lease clock.
     Advance(Duration),
     /// Expires the lease of a key, or of the holder of the lock or election with this name.
     Expire(String),
@@ -45,13 +46,17 @@ pub(crate) enum Control {
     Inject(Fault, Option<String>),
     /// Ends a fault of a member, by default of all that have it.
     Recover(Fault, Option<String>),
+    /// Ends all watch streams with the code `Unavailable`.
     CutWatches,
     /// Stalls the connections of clients, except at the bypass endpoints, and ends all watch streams.
     Hold,
+    /// Ends a [`Control::Hold`].
     Release,
     /// Compacts up to a revision, by default the current one.
     Compact(Option<i64>),
+    /// Raises the NOSPACE alarm, so that writes fail.
     FillQuota,
+    /// Clears the NOSPACE alarm.
     FreeQuota,
 }
 

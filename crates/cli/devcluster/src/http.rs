@@ -1,4 +1,4 @@
-//! The control port: `POST /NAME?PARAMETER=VALUE`, answered with the cluster's status or `{"error": "..."}`.
+//! The control port. A request is `POST /NAME?PARAMETER=VALUE`, and the response is the cluster's status or `{"error": "..."}`.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -63,11 +63,11 @@ async fn perform(
 ) -> Result<Status, (StatusCode, String)> {
     let (head, body) = request.into_parts();
     let body = Limited::new(body, MAX_BODY).collect().await.map(|body| body.to_bytes());
-    // Any web page can make a browser post to a local port.
+    // Requests from browsers are refused, since any web page can make a browser post to a local port.
     if head.headers.contains_key(ORIGIN) {
         return Err((StatusCode::FORBIDDEN, "requests from web pages are not accepted".to_owned()));
     }
-    // If a body were ignored, {"member": "m2"} would kill the leader.
+    // A body is refused. If it were ignored, /kill with {"member": "m2"} would kill the leader.
     if !body.is_ok_and(|body| matches!(body.trim_ascii(), b"" | b"{}")) {
         let message = "parameters belong in the query, as in /kill?member=m2, not in the body";
         return Err((StatusCode::BAD_REQUEST, message.to_owned()));

@@ -12,7 +12,7 @@
 //! |---|---|
 //! | `control` | the controls, parsed from a path and a query |
 //! | `cluster` | performs a control, and waits for its effect |
-//! | `node` | one member, with its ports and the gates on its connections |
+//! | `node` | one member, with its ports and the *gates* that stall or break its connections |
 //! | `http` | the control port |
 
 mod cluster;
@@ -48,7 +48,7 @@ pub async fn run(
     if !(1..=MAX_MEMBERS).contains(&members) {
         return Err(Error::Invalid(format!("--members must be between 1 and {MAX_MEMBERS}")));
     }
-    // Bound before all free ports, one of which could be the port that the user has chosen.
+    // The client ports are bound first, so that no randomly assigned port can be one that the user has chosen.
     let client_ports = Port::consecutive(first_port, members)?;
     let listener =
         TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(Error::io("bind the control port"))?;

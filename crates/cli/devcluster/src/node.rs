@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use embed::{DutySettings, Handle, Listener, Listeners, MemberConfig};
+use embed::{ControllerSettings, Handle, Listener, Listeners, MemberConfig};
 use server::controls::{Controls, Switches};
 use socket2::{Domain, Socket, Type};
 use tls::{Gate, Traffic};
@@ -28,7 +28,7 @@ const BCRYPT_COST: u32 = 4;
 pub(crate) enum State {
     Running,
     Faulty(Fault),
-    /// A client has removed it from the cluster.
+    /// A client has removed the member from the cluster.
     Removed,
 }
 
@@ -44,10 +44,10 @@ impl State {
     }
 }
 
-/// A port that stays bound while its member is down, so that no other process can take it.
+/// A port that stays bound while its member is down, so that no other process can bind it.
 pub(crate) struct Port {
     address: SocketAddr,
-    /// None only if it could not be bound again.
+    /// `None` only if the port could not be bound again after a kill.
     socket: Option<Socket>,
 }
 
@@ -98,11 +98,12 @@ impl Port {
     }
 }
 
-/// A member from one start to the next kill.
+/// A running member, from its start until it is killed. Despite the name, it runs in this process.
 pub(crate) struct Process {
     pub(crate) handle: Handle,
-    /// The runtime of its only shard.
+    /// The runtime of the member's only shard, which is the thread that serves its clients.
     shard: Arc<OnceLock<runtime::Handle>>,
+    /// This gate and the next two stall or break the connections of the client, bypass and peer ports.
     clients: Gate,
     bypass: Gate,
     peers: Gate,
@@ -127,9 +128,10 @@ impl Process {
 /// One member.
 pub(crate) struct Node {
     pub(crate) name: String,
-    /// 0 before the first start.
+    /// The member ID; 0 before the first start.
     pub(crate) id: u64,
     pub(crate) state: State,
+    /// The flags through which the controls change the running member's behaviour.
     pub(crate) switches: Arc<Switches>,
     pub(crate) process: Option<Process>,
     /// The database of the killed process, which a background job may hold a little longer.
@@ -181,14 +183,14 @@ impl Node {
         self.peer.url()
     }
 
-    /// Starts the member with its data in a subdirectory of `directory`. `founders` has the peer URLs of all members.
+    /// Starts the member with its data in a subdirectory of `directory`. `initial_cluster` has the peer URLs of all members.
     pub(crate) fn start(
         &mut self,
         directory: &Path,
-        founders: &BTreeMap<String, Vec<String>>,
+        initial_cluster: &BTreeMap<String, Vec<String>>,
     ) -> Result<(), Error> {
         if let Some(closing) = self.closing.take() {
-            // If it stays open, the start below fails with that reason.
+            // If the old database is still open after the wait, the start below fails with that reason.
             closing.wait(Duration::from_secs(10));
         }
         self.switches.is_killed.store(false, Ordering::Release);
@@ -196,11 +198,11 @@ impl Node {
         // No request may pass before `set` has applied a hold.
         clients.set(Traffic::Stalls);
         let member = MemberConfig {
-            duties: DutySettings {
+            duties: ControllerSettings {
                 name: self.name.clone(),
                 client_urls: vec![self.client_url()],
                 peer_urls: vec![self.peer_url()],
-                initial_cluster: founders.clone(),
+                initial_cluster: initial_cluster.clone(),
                 ..Default::default()
             },
             peer_tls: tls::Client::default().gated(peers.clone()),
@@ -208,7 +210,7 @@ impl Node {
             no_fsync: true,
             bcrypt_cost: BCRYPT_COST,
             scrub_interval: Duration::ZERO,
-            // The other members are as new as this one, and have nothing to say about it.
+            // All members are created together, so there is no need to check whether the others already know this one.
             bootstrap_timeout: Duration::ZERO,
             // A restarted member without a quorum responds to probes at once. With a quorum the cluster waits until it is ready.
             ready_timeout: if self.id == 0 { Duration::from_secs(60) } else { Duration::ZERO },
@@ -235,7 +237,7 @@ impl Node {
         Ok(())
     }
 
-    /// Puts a started member into a state.
+    /// Sets the member's state, and applies it to the connections and ports. A killed or removed member is stopped.
     pub(crate) fn set(&mut self, state: State) {
         self.state = state;
         self.switches.is_paused.store(state == State::Faulty(Fault::Paused), Ordering::Release);

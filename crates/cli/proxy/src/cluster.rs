@@ -11,7 +11,7 @@ use crate::namespace::decode;
 use crate::register::{self, Registry};
 use crate::upstream::Upstream;
 
-/// Answers `MemberList`.
+/// Serves `MemberList`.
 pub(crate) struct Members {
     pub(crate) upstream: Upstream,
     /// `--advertise-client-url`; if it is empty, clients get the members.
@@ -21,14 +21,14 @@ pub(crate) struct Members {
 }
 
 impl Members {
-    /// Asks the cluster in any case, since it checks the client's permission.
-    pub(crate) async fn list(&self, metadata: &MetadataMap, question: Bytes) -> Result<Bytes, Status> {
-        decode::<MemberListRequest>(question.clone())?;
-        let answer = self.upstream.pass(Method::MemberList, metadata, question).await?;
+    /// Lists the proxies as members. The request is forwarded in any case, since the cluster checks the client's permission.
+    pub(crate) async fn list(&self, metadata: &MetadataMap, request: Bytes) -> Result<Bytes, Status> {
+        decode::<MemberListRequest>(request.clone())?;
+        let response = self.upstream.pass(Method::MemberList, metadata, request).await?;
         if self.advertised.is_empty() {
-            return Ok(answer);
+            return Ok(response);
         }
-        let header = decode::<MemberListResponse>(answer)?.header;
+        let header = decode::<MemberListResponse>(response)?.header;
         let registered = match &self.registry {
             Some(registry) => registry.proxies(metadata).await,
             None => Vec::new(),

@@ -5,8 +5,8 @@ use go_compat::flags::{Flag, Flags, HELP, Kind, flag, switch, usages};
 use crate::{Proxy, gateway, grpc_proxy};
 
 /// The result of parsing a command line.
-pub enum Verdict {
-    /// Run this proxy. The other arguments have no effect, as in etcd.
+pub enum ParsedCommand {
+    /// Run this proxy. The strings are surplus arguments, which have no effect, as in etcd.
     Serve(Proxy, Vec<String>),
     /// Print this and exit.
     Stop {
@@ -21,7 +21,7 @@ pub enum Verdict {
 
 /// One of the two commands. Each has a single subcommand, `start`.
 pub struct Command {
-    /// Its name.
+    /// The command's name.
     pub name: &'static str,
     about: &'static str,
     /// The help of `start`.
@@ -182,8 +182,8 @@ static GRPC_PROXY: [Flag; 39] = [
 ];
 
 /// Parses a command line. `program` is the name of the executable for the help.
-pub fn read(program: &str, line: &[String]) -> Verdict {
-    let print = |stdout: String| Verdict::Stop { stdout, stderr: String::new(), code: 0 };
+pub fn read(program: &str, line: &[String]) -> ParsedCommand {
+    let print = |stdout: String| ParsedCommand::Stop { stdout, stderr: String::new(), code: 0 };
     let Some(command) = COMMANDS.iter().find(|command| line.first().is_some_and(|word| word == command.name))
     else {
         return print(String::new());
@@ -200,7 +200,7 @@ pub fn read(program: &str, line: &[String]) -> Verdict {
         Ok(words) => words.into_iter().partition(|word| word == "start"),
         Err(message) => {
             let stderr = format!("Error: {message}\n{}\n{message}", command.start_usage(program));
-            return Verdict::Stop { stdout: String::new(), stderr, code: 1 };
+            return ParsedCommand::Stop { stdout: String::new(), stderr, code: 1 };
         }
     };
     if start.is_empty() {
@@ -210,8 +210,8 @@ pub fn read(program: &str, line: &[String]) -> Verdict {
         return print(format!("{}\n\n{}", command.start, command.start_usage(program)));
     }
     match (command.read)(&flags) {
-        Ok(proxy) => Verdict::Serve(proxy, others),
-        Err(message) => Verdict::Stop { stdout: String::new(), stderr: format!("{message}\n"), code: 1 },
+        Ok(proxy) => ParsedCommand::Serve(proxy, others),
+        Err(message) => ParsedCommand::Stop { stdout: String::new(), stderr: format!("{message}\n"), code: 1 },
     }
 }
 

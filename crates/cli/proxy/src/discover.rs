@@ -15,11 +15,11 @@ pub(crate) struct Discovery {
     pub(crate) name: String,
     /// `--insecure-discovery`: accepts endpoints without TLS and without connecting to them.
     pub(crate) insecure: bool,
-    /// The file with the trusted authorities; if it is empty, endpoints need only accept connections.
+    /// The file with the trusted CAs. If this is empty, an endpoint only has to accept a connection.
     pub(crate) ca: String,
 }
 
-/// How long connecting to an endpoint may take.
+/// How long connecting to an endpoint may last.
 const LIMIT: Duration = Duration::from_secs(5);
 
 impl Discovery {
@@ -35,7 +35,7 @@ impl Discovery {
     /// The endpoints; none if there is no domain, or none of them can be trusted.
     ///
     /// # Errors
-    /// The domain has no records, or the authorities cannot be read.
+    /// The domain has no records, or the CAs cannot be read.
     pub(crate) async fn endpoints(&self, resolver: &Resolver) -> Result<Vec<ClientEndpoint>, String> {
         let domain = &self.domain;
         if domain.is_empty() {
@@ -50,7 +50,7 @@ impl Discovery {
         let settings = self.settings()?;
         let mut good = Vec::new();
         for endpoint in found {
-            match self.doubt(&settings, &endpoint.url).await {
+            match self.validation_error(&settings, &endpoint.url).await {
                 None => good.push(endpoint),
                 Some(error) => tracing::warn!(
                     "srv-server" = domain,
@@ -70,8 +70,8 @@ impl Discovery {
         Ok(Settings { tls: tls.expecting(self.domain.clone()), dial_timeout: LIMIT, ..Settings::default() })
     }
 
-    /// Why an endpoint is not trusted, if it is not. Without authorities it only has to accept a connection.
-    async fn doubt(&self, settings: &Settings, url: &str) -> Option<String> {
+    /// The reason if an endpoint is not trusted. Without a CA file, an HTTPS endpoint only has to accept a connection.
+    async fn validation_error(&self, settings: &Settings, url: &str) -> Option<String> {
         let Some(address) = url.strip_prefix("https://") else {
             return Some("the endpoint is insecure".to_owned());
         };
@@ -127,7 +127,7 @@ mod tests {
     async fn endpoints_with_untrusted_certificates_are_left_out() {
         let there = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = there.local_addr().unwrap().port();
-        // Bound, but nobody listens.
+        // The port is bound, but does not listen.
         let silent = TcpSocket::new_v4().unwrap();
         silent.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let gone = silent.local_addr().unwrap().port();

@@ -1,8 +1,6 @@
 //! `gateway`: forwards TCP connections to a cluster, whatever their protocol.
 //!
-//! Each connection goes to an active endpoint: among those with the best priority in SRV records by weight, otherwise in turn.
-//! An endpoint that does not answer is inactive until it accepts a connection again, which is tried every `--retry-delay`.
-//! If all are inactive, each is tried for the client.
+//! Each connection goes to an active endpoint. Endpoints from SRV records are chosen by weight among those with the best priority, and other endpoints in turn. An endpoint that fails to connect is inactive until it accepts a connection again, which is retried every `--retry-delay`. If all are inactive, each is tried for the client.
 
 use std::io;
 use std::net::SocketAddr;
@@ -21,13 +19,13 @@ use crate::discover::Discovery;
 use crate::relay::Relay;
 use crate::{Running, address};
 
-/// How long an endpoint may take to accept a connection.
+/// How long an endpoint has to accept a connection.
 const DIAL: Duration = Duration::from_secs(5);
 
-/// The delay if the flag is zero (etcd's).
+/// The retry delay if `--retry-delay` is zero, as in etcd.
 const DEFAULT_DELAY: Duration = Duration::from_secs(5 * 60);
 
-/// The flags.
+/// The settings of `gateway`, from its flags.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     listen: String,
@@ -66,7 +64,7 @@ impl Config {
         }
         let at = address(&self.listen).await?;
         refuse_loop(at, &records).await?;
-        let listener = bind(at, false, false).map_err(|error| crate::listen_words(at, &error))?;
+        let listener = bind(at, false, false).map_err(|error| crate::bind_error(at, &error))?;
         // Each client needs a second connection to the cluster.
         let limit = ConnectionLimit::new((running.connections / 2).max(1));
         let listener = Listener::from(listener).limited(limit).listen().map_err(|error| error.to_string())?;
@@ -172,7 +170,7 @@ impl Remotes {
         // The gateway listens only for TCP.
         let Socket::Tcp(client, ..) = &mut client else { return };
         let Some(mut server) = self.connect().await else { return };
-        // Errors only mean that one side has gone.
+        // An error only means that one side has disconnected.
         let _ = relay.join(client, &mut server).await;
     }
 
@@ -195,7 +193,7 @@ impl Remotes {
         None
     }
 
-    /// Tries inactive endpoints again.
+    /// Retries the inactive endpoints at each interval.
     async fn monitor(self: Arc<Remotes>, interval: Duration) {
         loop {
             sleep(interval).await;
@@ -227,7 +225,7 @@ impl Remote {
 fn chosen(weights: &[u16], turn: usize) -> usize {
     let shares: Vec<usize> = weights.iter().map(|weight| usize::from(*weight).max(1)).collect();
     let round: usize = shares.iter().sum();
-    // Spreads the turns, so that an endpoint with a high weight does not get them in a row.
+    // Multiplying by 2^32 divided by the golden ratio spreads the turns, so that an endpoint with a high weight does not get them in a row.
     const STRIDE: usize = 0x9e37_79b1;
     let mut place = if shares.iter().all(|share| *share == 1) {
         turn % round
@@ -255,7 +253,7 @@ mod tests {
         assert_eq!(read("127.0.0.1:2379"), Ok(("127.0.0.1".to_owned(), 2379)));
         assert_eq!(read("https://[::1]:7/x"), Ok(("::1".to_owned(), 7)));
         assert_eq!(read("http://ann:pw@a:7"), Ok(("a".to_owned(), 7)));
-        // etcd takes these, and then waits for ever.
+        // etcd accepts these, and then waits for ever.
         for text in ["etcd.example", "http://etcd.example", "a:0", "a:x", ""] {
             assert_eq!(read(text), Err(format!("error parsing endpoint {text:?}")));
         }

@@ -27,21 +27,21 @@ use crate::services::{Inner, Services};
 use crate::shards;
 use crate::upstream::Upstream;
 use crate::watch::Feeds;
-use crate::{Running, address, listen_words};
+use crate::{Running, address, bind_error};
 
 /// The protocols for clients with TLS, the preferred one first.
 const PROTOCOLS: [&str; 2] = ["h2", "http/1.1"];
 
-/// How long listing the members may take.
+/// The timeout for listing the members, with `--endpoints-auto-sync-interval`.
 const SYNC: Duration = Duration::from_secs(5);
 
-/// How long removing the proxy's entry may take when it stops.
+/// How long a stopping proxy waits for the removal of its `--resolver-prefix` registration.
 const UNREGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Stands for a timeout that never ends.
+/// A timeout that practically never expires.
 const FOREVER: Duration = Duration::from_secs(1 << 30);
 
-/// The flags.
+/// The settings of `grpc-proxy`, from its flags.
 #[derive(Clone, Debug)]
 pub struct Config {
     listen: String,
@@ -57,12 +57,14 @@ pub struct Config {
     auto_tls: AutoTls,
     http2: Http2,
     advertised: String,
+    /// `--resolver-prefix` and `--resolver-ttl`.
     resolver: Option<(String, i64)>,
     namespace: Namespace,
+    /// `--experimental-serializable-ordering`.
     in_order: bool,
     has_profiles: bool,
     logs_payloads: bool,
-    is_debugged: bool,
+    is_debug: bool,
 }
 
 impl Config {
@@ -122,12 +124,12 @@ impl Config {
             in_order: flags.is_set("experimental-serializable-ordering"),
             has_profiles: flags.is_set("enable-pprof"),
             logs_payloads: flags.is_set("experimental-enable-grpc-logging"),
-            is_debugged: flags.is_set("debug"),
+            is_debug: flags.is_set("debug"),
         })
     }
 
-    pub(crate) fn is_debugged(&self) -> bool {
-        self.is_debugged
+    pub(crate) fn is_debug(&self) -> bool {
+        self.is_debug
     }
 
     /// Serves until the process stops.
@@ -166,7 +168,7 @@ impl Config {
         let stopping = || {
             let mut stopped = stopped.clone();
             async move {
-                // An error means that the sender has gone.
+                // An error means that the sender was dropped, which is a stop too.
                 let _ = stopped.wait_for(|stopped| *stopped).await;
             }
         };
@@ -179,11 +181,11 @@ impl Config {
         let pages = services.0.pages.clone();
         let counters = metrics.traffic;
         if let Some(listener) = metrics_port {
-            let port = Port { listener, protocols: Protocols::All, answer: MetricsPort(pages) };
+            let port = Port { listener, protocols: Protocols::All, handler: MetricsPort(pages) };
             let connections = Connections::new(MetricsPort::HTTP2, counters.clone());
             tokio::spawn(serve(port, connections, stopping()));
         }
-        let port = Port { listener, protocols: Protocols::All, answer: services };
+        let port = Port { listener, protocols: Protocols::All, handler: services };
         let threads = Threads::new(running.threads);
         let connections = Connections::new(self.http2.clone(), counters).on(Arc::clone(&threads));
         let serving = tokio::spawn(serve(port, connections, stopping()));
@@ -277,7 +279,7 @@ impl Config {
         })))
     }
 
-    /// Reads the cluster's revision, so that a new proxy returns no older answer to any client.
+    /// Reads the cluster's revision, so that a new proxy returns no response that is older than those of its predecessor.
     async fn recover_ordering(&self, services: &Services) {
         tracing::info!("waiting for linearized read from cluster to recover ordering");
         while let Err(error) = services.0.pages.read().await {
@@ -289,7 +291,7 @@ impl Config {
 
 async fn listen(at: &str, acceptor: Acceptor, limit: &ConnectionLimit) -> Result<Listener, String> {
     let at = address(at).await?;
-    let listener = bind(at, false, false).map_err(|error| listen_words(at, &error))?;
+    let listener = bind(at, false, false).map_err(|error| bind_error(at, &error))?;
     tracing::info!(address = %at, "listening for gRPC proxy client requests");
     Ok(Listener::tcp(listener, acceptor).limited(limit.clone()))
 }
@@ -300,11 +302,11 @@ async fn serve<A: RequestHandler>(
     connections: Connections,
     stopping: impl Future<Output = ()>,
 ) {
-    let (dealer, queue) = queue();
-    tokio::join!(dealer.accept(port, stopping), connections.serve(queue));
+    let (queue_sender, queue) = queue();
+    tokio::join!(queue_sender.accept(port, stopping), connections.serve(queue));
 }
 
-/// A client on the calling thread. It follows the cluster's members at this interval, unless that is zero.
+/// Connects a client on the calling thread. Unless `sync_interval` is zero, the client updates its endpoints from the member list at that interval.
 async fn connect(settings: &Settings, sync_interval: Duration) -> Result<Client, String> {
     let client = Client::connect(settings).await.map_err(|error| error.to_string())?;
     if !sync_interval.is_zero() {
@@ -372,7 +374,7 @@ fn members_tls(flags: &Flags) -> Result<(tls::Settings, bool), String> {
         ..tls::Settings::default()
     };
     let is_secure = skips || !settings.is_empty() || settings.trusted_ca_file.is_some();
-    // Members would treat all clients of the proxy as the user of that name.
+    // Refuse a certificate with a common name: members would treat all clients of the proxy as that user.
     if let Some(cert) = &settings.cert_file {
         let names = tls::common_names(cert).map_err(|error| error.to_string())?;
         if let Some(name) = names.first() {

@@ -1,4 +1,4 @@
-//! `Range`, with cached answers.
+//! Serves `Range`, from the cache if the request is serializable.
 
 use std::sync::Arc;
 
@@ -13,10 +13,10 @@ use crate::namespace::decode;
 use crate::seen::header_of;
 use crate::upstream::{Upstream, has_credentials};
 
-/// How often each endpoint is tried for an answer that is new enough.
+/// How often each endpoint is tried for a response that is new enough.
 const ROUNDS: usize = 5;
 
-/// Answers `Range`.
+/// Serves `Range`.
 #[derive(Clone)]
 pub(crate) struct Ranges {
     pub(crate) upstream: Upstream,
@@ -27,38 +27,38 @@ pub(crate) struct Ranges {
 }
 
 impl Ranges {
-    /// Answers an encoded range.
+    /// Returns the encoded response to an encoded range request.
     ///
     /// # Errors
-    /// Those of the cluster, or no member is new enough.
-    pub(crate) async fn range(&self, metadata: &MetadataMap, question: Bytes) -> Result<Bytes, Status> {
-        let request: RangeRequest = decode(question.clone())?;
+    /// The cluster returns an error, or no member has reached the newest revision that the proxy has seen.
+    pub(crate) async fn range(&self, metadata: &MetadataMap, encoded_request: Bytes) -> Result<Bytes, Status> {
+        let request: RangeRequest = decode(encoded_request.clone())?;
         if !request.serializable {
-            return self.upstream.ask::<RangeRequest>(metadata, question).await;
+            return self.upstream.forward_with_keys::<RangeRequest>(metadata, encoded_request).await;
         }
         let may_cache =
             !has_credentials(metadata) && !metadata.contains_key(api::tenants::KEPT_HISTORY_HEADER);
-        if let Some(answer) = self.cache.get(&question, self.upstream.seen.revision()).filter(|_| may_cache) {
+        if let Some(response) = self.cache.get(&encoded_request, self.upstream.seen.revision()).filter(|_| may_cache) {
             self.metrics.cache_hits.inc();
-            return Ok(answer);
+            return Ok(response);
         }
         self.metrics.cache_misses.inc();
         let generation = self.cache.generation();
-        let answer = self.ask_serializable(metadata, &question).await?;
+        let response = self.forward_serializable(metadata, &encoded_request).await?;
         if may_cache {
-            let kept = self.cache.put(&question, &answer, header_of(&answer).revision, generation);
+            let kept = self.cache.put(&encoded_request, &response, header_of(&response).revision, generation);
             self.metrics.cache_keys.set(i64::try_from(kept).unwrap_or(i64::MAX));
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    /// With `in_order`, skips members that are behind earlier answers.
-    async fn ask_serializable(&self, metadata: &MetadataMap, question: &Bytes) -> Result<Bytes, Status> {
+    /// Forwards a serializable range. With `in_order`, retries while the responding member is behind an earlier response.
+    async fn forward_serializable(&self, metadata: &MetadataMap, encoded_request: &Bytes) -> Result<Bytes, Status> {
         let newest = if self.in_order { self.upstream.seen.revision() } else { 0 };
         for _ in 0..=ROUNDS * self.upstream.client.endpoints().len() {
-            let answer = self.upstream.ask::<RangeRequest>(metadata, question.clone()).await?;
-            if header_of(&answer).revision >= newest {
-                return Ok(answer);
+            let response = self.upstream.forward_with_keys::<RangeRequest>(metadata, encoded_request.clone()).await?;
+            if header_of(&response).revision >= newest {
+                return Ok(response);
             }
         }
         Err(Status::unknown(

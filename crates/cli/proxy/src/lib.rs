@@ -17,9 +17,9 @@
 //! | `command` | the command lines |
 //! | `discover` | endpoints from SRV records |
 //! | `gateway` | the TCP gateway |
-//! | `relay` | moves its bytes |
+//! | `relay` | moves the gateway's bytes between sockets |
 //! | `grpc_proxy` | the gRPC proxy: flags, start, stop |
-//! | `shards` | its threads |
+//! | `shards` | the gRPC proxy's threads |
 //! | `services` | routes RPCs |
 //! | `inflate` | requests that are compressed |
 //! | `upstream` | requests to the cluster |
@@ -56,17 +56,17 @@ use discovery::Resolver;
 use futures_util::future::LocalBoxFuture;
 use tokio::net::lookup_host;
 
-pub use command::{COMMANDS, Command, Verdict, read};
+pub use command::{COMMANDS, Command, ParsedCommand, read};
 
 /// A proxy to run.
 pub enum Proxy {
-    /// Of TCP connections.
+    /// `gateway`, which forwards TCP connections.
     Gateway(gateway::Config),
-    /// Of gRPC calls.
+    /// `grpc-proxy`, which forwards gRPC calls.
     Grpc(Box<grpc_proxy::Config>),
 }
 
-/// The process around a proxy.
+/// What the surrounding process provides to a proxy: its limits, and its hooks for readiness and shutdown.
 pub struct Running {
     /// The most open connections.
     pub connections: usize,
@@ -74,17 +74,17 @@ pub struct Running {
     pub threads: usize,
     /// To be called once clients are served.
     pub ready: Box<dyn FnOnce() + Send>,
-    /// Ends when the process is to stop.
+    /// Completes when the process is to stop.
     pub stopping: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 
 impl Proxy {
-    /// `--debug`.
-    pub fn is_debugged(&self) -> bool {
-        matches!(self, Proxy::Grpc(config) if config.is_debugged())
+    /// Whether `--debug` is set.
+    pub fn is_debug(&self) -> bool {
+        matches!(self, Proxy::Grpc(config) if config.is_debug())
     }
 
-    /// True if it starts its own threads, and needs a runtime with only the calling one.
+    /// Whether the proxy starts its own threads, and so needs a single-threaded runtime.
     pub fn has_shards(&self) -> bool {
         matches!(self, Proxy::Grpc(_))
     }
@@ -92,7 +92,7 @@ impl Proxy {
     /// Serves until the process stops. The future is boxed, so that it is compiled in this crate, with its optimisations.
     ///
     /// # Errors
-    /// It cannot start.
+    /// The proxy cannot start.
     #[inline(never)]
     pub fn serve(self, resolver: &Resolver, running: Running) -> LocalBoxFuture<'_, Result<(), String>> {
         match self {
@@ -102,7 +102,7 @@ impl Proxy {
     }
 }
 
-/// The address to listen at. Without a host it stands for all addresses.
+/// Resolves the address to listen at, preferring IPv4. An empty host means all addresses.
 async fn address(listen: &str) -> Result<SocketAddr, String> {
     let full = if listen.starts_with(':') { format!("0.0.0.0{listen}") } else { listen.to_owned() };
     let found = lookup_host(&full).await.map_err(|error| format!("listen tcp {listen}: {error}"))?;
@@ -111,6 +111,6 @@ async fn address(listen: &str) -> Result<SocketAddr, String> {
     best.copied().ok_or_else(|| format!("listen tcp {listen}: no such host"))
 }
 
-fn listen_words(at: SocketAddr, error: &io::Error) -> String {
+fn bind_error(at: SocketAddr, error: &io::Error) -> String {
     format!("listen tcp {at}: bind: {}", go_compat::system_words(error))
 }

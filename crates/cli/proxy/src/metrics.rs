@@ -8,7 +8,7 @@ use transport::TrafficCounters;
 #[derive(Clone)]
 pub(crate) struct Metrics {
     pub(crate) registry: Registry,
-    /// Watchers that share another's watch of the cluster.
+    /// The number of watchers that share an upstream watch with an earlier watcher.
     pub(crate) watchers_coalesced: IntGauge,
     /// Events that the cluster did not have to send again.
     pub(crate) events_coalesced: IntCounter,

@@ -1,6 +1,6 @@
 //! `--namespace`: stores all keys of clients below a prefix that is invisible to them.
 //!
-//! Each key in a request gets the prefix, and each key in an answer loses it, also those of locks and elections. Snapshots,
+//! Each key in a request gets the prefix, and each key in a response loses it, including the keys of locks and elections. Snapshots,
 //! hashes, users, roles and members have no namespace.
 
 use api::etcdserverpb::request_op::Request;
@@ -34,27 +34,27 @@ impl Namespace {
     }
 
     /// Adds the prefix to a key.
-    pub(crate) fn enter(&self, key: &mut Bytes) {
+    pub(crate) fn add_prefix(&self, key: &mut Bytes) {
         if !self.is_none() {
             *key = [&self.0[..], key].concat().into();
         }
     }
 
     /// Adds the prefix to a range, whose end may have the special values for a single key and for all keys.
-    pub(crate) fn enter_range(&self, key: &mut Bytes, end: &mut Bytes) {
+    pub(crate) fn add_range_prefix(&self, key: &mut Bytes, end: &mut Bytes) {
         if self.is_none() {
             return;
         }
-        self.enter(key);
+        self.add_prefix(key);
         match &end[..] {
             [] => {}
             [0] => *end = prefix_end(&self.0),
-            _ => self.enter(end),
+            _ => self.add_prefix(end),
         }
     }
 
     /// Removes the prefix from a key.
-    pub(crate) fn leave(&self, key: &mut Bytes) {
+    pub(crate) fn strip_prefix(&self, key: &mut Bytes) {
         if key.starts_with(&self.0) {
             *key = key.slice(self.0.len()..);
         }
@@ -63,26 +63,26 @@ impl Namespace {
     /// Adds the prefix to the keys of an encoded request.
     ///
     /// # Errors
-    /// It is malformed, or a required key is empty. The prefix would hide that from the cluster.
-    pub(crate) fn request<Q: Inward>(&self, question: Bytes) -> Result<Bytes, Status> {
+    /// The request is malformed, or a required key is empty. The proxy checks that itself, since the prefix would hide it from the cluster.
+    pub(crate) fn request<Q: RequestWithKeys>(&self, request: Bytes) -> Result<Bytes, Status> {
         if self.is_none() {
-            return Ok(question);
+            return Ok(request);
         }
-        let mut message = decode::<Q>(question)?;
-        message.enter(self)?;
+        let mut message = decode::<Q>(request)?;
+        message.add_prefix(self)?;
         Ok(message.encode_to_vec().into())
     }
 
-    /// Removes the prefix from the keys of an encoded answer.
+    /// Removes the prefix from the keys of an encoded response.
     ///
     /// # Errors
-    /// It is malformed.
-    pub(crate) fn answer<A: Outward>(&self, answer: Bytes) -> Result<Bytes, Status> {
+    /// The response is malformed.
+    pub(crate) fn response<A: ResponseWithKeys>(&self, response: Bytes) -> Result<Bytes, Status> {
         if self.is_none() {
-            return Ok(answer);
+            return Ok(response);
         }
-        let mut message = decode::<A>(answer)?;
-        message.leave(self);
+        let mut message = decode::<A>(response)?;
+        message.strip_prefix(self);
         Ok(message.encode_to_vec().into())
     }
 }
@@ -90,24 +90,24 @@ impl Namespace {
 /// Decodes a message.
 ///
 /// # Errors
-/// It is malformed. The text is that of Go's server.
+/// The message is malformed. The text is that of Go's server.
 pub(crate) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
     M::decode(bytes).map_err(|error| Status::internal(format!("grpc: error unmarshalling request: {error}")))
 }
 
 /// A request with keys.
-pub(crate) trait Inward: Message + Default {
-    /// Adds the prefix to them.
-    fn enter(&mut self, namespace: &Namespace) -> Result<(), Status>;
+pub(crate) trait RequestWithKeys: Message + Default {
+    /// Adds the prefix to each key.
+    fn add_prefix(&mut self, namespace: &Namespace) -> Result<(), Status>;
 }
 
-/// An answer with keys.
-pub(crate) trait Outward: Message + Default {
-    /// Removes the prefix from them.
-    fn leave(&mut self, namespace: &Namespace);
+/// A response with keys.
+pub(crate) trait ResponseWithKeys: Message + Default {
+    /// Removes the prefix from each key.
+    fn strip_prefix(&mut self, namespace: &Namespace);
 }
 
-fn needed(key: &Bytes) -> Result<(), Status> {
+fn require_key(key: &Bytes) -> Result<(), Status> {
     if !key.is_empty() {
         return Ok(());
     }
@@ -115,42 +115,42 @@ fn needed(key: &Bytes) -> Result<(), Status> {
     Err(Status::new(Code::from_i32(error.code().number()), error.message()))
 }
 
-impl Inward for RangeRequest {
-    fn enter(&mut self, namespace: &Namespace) -> Result<(), Status> {
-        needed(&self.key)?;
-        namespace.enter_range(&mut self.key, &mut self.range_end);
+impl RequestWithKeys for RangeRequest {
+    fn add_prefix(&mut self, namespace: &Namespace) -> Result<(), Status> {
+        require_key(&self.key)?;
+        namespace.add_range_prefix(&mut self.key, &mut self.range_end);
         Ok(())
     }
 }
 
-impl Inward for PutRequest {
-    fn enter(&mut self, namespace: &Namespace) -> Result<(), Status> {
-        needed(&self.key)?;
-        namespace.enter(&mut self.key);
+impl RequestWithKeys for PutRequest {
+    fn add_prefix(&mut self, namespace: &Namespace) -> Result<(), Status> {
+        require_key(&self.key)?;
+        namespace.add_prefix(&mut self.key);
         Ok(())
     }
 }
 
-impl Inward for DeleteRangeRequest {
-    fn enter(&mut self, namespace: &Namespace) -> Result<(), Status> {
-        needed(&self.key)?;
-        namespace.enter_range(&mut self.key, &mut self.range_end);
+impl RequestWithKeys for DeleteRangeRequest {
+    fn add_prefix(&mut self, namespace: &Namespace) -> Result<(), Status> {
+        require_key(&self.key)?;
+        namespace.add_range_prefix(&mut self.key, &mut self.range_end);
         Ok(())
     }
 }
 
-impl Inward for TxnRequest {
-    fn enter(&mut self, namespace: &Namespace) -> Result<(), Status> {
+impl RequestWithKeys for TxnRequest {
+    fn add_prefix(&mut self, namespace: &Namespace) -> Result<(), Status> {
         for compare in &mut self.compare {
-            needed(&compare.key)?;
-            namespace.enter_range(&mut compare.key, &mut compare.range_end);
+            require_key(&compare.key)?;
+            namespace.add_range_prefix(&mut compare.key, &mut compare.range_end);
         }
         for operation in self.success.iter_mut().chain(&mut self.failure) {
             match &mut operation.request {
-                Some(Request::RequestRange(range)) => range.enter(namespace)?,
-                Some(Request::RequestPut(put)) => put.enter(namespace)?,
-                Some(Request::RequestDeleteRange(delete)) => delete.enter(namespace)?,
-                Some(Request::RequestTxn(txn)) => txn.enter(namespace)?,
+                Some(Request::RequestRange(range)) => range.add_prefix(namespace)?,
+                Some(Request::RequestPut(put)) => put.add_prefix(namespace)?,
+                Some(Request::RequestDeleteRange(delete)) => delete.add_prefix(namespace)?,
+                Some(Request::RequestTxn(txn)) => txn.add_prefix(namespace)?,
                 None => {}
             }
         }
@@ -158,146 +158,146 @@ impl Inward for TxnRequest {
     }
 }
 
-impl Inward for LockRequest {
-    fn enter(&mut self, namespace: &Namespace) -> Result<(), Status> {
-        namespace.enter(&mut self.name);
+impl RequestWithKeys for LockRequest {
+    fn add_prefix(&mut self, namespace: &Namespace) -> Result<(), Status> {
+        namespace.add_prefix(&mut self.name);
         Ok(())
     }
 }
 
-impl Inward for UnlockRequest {
-    fn enter(&mut self, namespace: &Namespace) -> Result<(), Status> {
-        namespace.enter(&mut self.key);
+impl RequestWithKeys for UnlockRequest {
+    fn add_prefix(&mut self, namespace: &Namespace) -> Result<(), Status> {
+        namespace.add_prefix(&mut self.key);
         Ok(())
     }
 }
 
-impl Inward for CampaignRequest {
-    fn enter(&mut self, namespace: &Namespace) -> Result<(), Status> {
-        namespace.enter(&mut self.name);
+impl RequestWithKeys for CampaignRequest {
+    fn add_prefix(&mut self, namespace: &Namespace) -> Result<(), Status> {
+        namespace.add_prefix(&mut self.name);
         Ok(())
     }
 }
 
-impl Inward for LeaderRequest {
-    fn enter(&mut self, namespace: &Namespace) -> Result<(), Status> {
-        namespace.enter(&mut self.name);
+impl RequestWithKeys for LeaderRequest {
+    fn add_prefix(&mut self, namespace: &Namespace) -> Result<(), Status> {
+        namespace.add_prefix(&mut self.name);
         Ok(())
     }
 }
 
-fn enter_leader(leader: &mut Option<LeaderKey>, namespace: &Namespace) {
+fn add_leader_prefix(leader: &mut Option<LeaderKey>, namespace: &Namespace) {
     if let Some(leader) = leader {
-        namespace.enter(&mut leader.name);
-        namespace.enter(&mut leader.key);
+        namespace.add_prefix(&mut leader.name);
+        namespace.add_prefix(&mut leader.key);
     }
 }
 
-impl Inward for ProclaimRequest {
-    fn enter(&mut self, namespace: &Namespace) -> Result<(), Status> {
-        enter_leader(&mut self.leader, namespace);
+impl RequestWithKeys for ProclaimRequest {
+    fn add_prefix(&mut self, namespace: &Namespace) -> Result<(), Status> {
+        add_leader_prefix(&mut self.leader, namespace);
         Ok(())
     }
 }
 
-impl Inward for ResignRequest {
-    fn enter(&mut self, namespace: &Namespace) -> Result<(), Status> {
-        enter_leader(&mut self.leader, namespace);
+impl RequestWithKeys for ResignRequest {
+    fn add_prefix(&mut self, namespace: &Namespace) -> Result<(), Status> {
+        add_leader_prefix(&mut self.leader, namespace);
         Ok(())
     }
 }
 
-fn leave_all<'a>(pairs: impl IntoIterator<Item = &'a mut KeyValue>, namespace: &Namespace) {
-    pairs.into_iter().for_each(|pair| namespace.leave(&mut pair.key));
+fn strip_prefixes<'a>(pairs: impl IntoIterator<Item = &'a mut KeyValue>, namespace: &Namespace) {
+    pairs.into_iter().for_each(|pair| namespace.strip_prefix(&mut pair.key));
 }
 
-impl Outward for RangeResponse {
-    fn leave(&mut self, namespace: &Namespace) {
-        leave_all(&mut self.kvs, namespace);
+impl ResponseWithKeys for RangeResponse {
+    fn strip_prefix(&mut self, namespace: &Namespace) {
+        strip_prefixes(&mut self.kvs, namespace);
     }
 }
 
-impl Outward for RangeStreamResponse {
-    fn leave(&mut self, namespace: &Namespace) {
+impl ResponseWithKeys for RangeStreamResponse {
+    fn strip_prefix(&mut self, namespace: &Namespace) {
         if let Some(part) = &mut self.range_response {
-            part.leave(namespace);
+            part.strip_prefix(namespace);
         }
     }
 }
 
-impl Outward for PutResponse {
-    fn leave(&mut self, namespace: &Namespace) {
-        leave_all(&mut self.prev_kv, namespace);
+impl ResponseWithKeys for PutResponse {
+    fn strip_prefix(&mut self, namespace: &Namespace) {
+        strip_prefixes(&mut self.prev_kv, namespace);
     }
 }
 
-impl Outward for DeleteRangeResponse {
-    fn leave(&mut self, namespace: &Namespace) {
-        leave_all(&mut self.prev_kvs, namespace);
+impl ResponseWithKeys for DeleteRangeResponse {
+    fn strip_prefix(&mut self, namespace: &Namespace) {
+        strip_prefixes(&mut self.prev_kvs, namespace);
     }
 }
 
-impl Outward for TxnResponse {
-    fn leave(&mut self, namespace: &Namespace) {
+impl ResponseWithKeys for TxnResponse {
+    fn strip_prefix(&mut self, namespace: &Namespace) {
         for response in &mut self.responses {
             match &mut response.response {
-                Some(Response::ResponseRange(range)) => range.leave(namespace),
-                Some(Response::ResponsePut(put)) => put.leave(namespace),
-                Some(Response::ResponseDeleteRange(delete)) => delete.leave(namespace),
-                Some(Response::ResponseTxn(txn)) => txn.leave(namespace),
+                Some(Response::ResponseRange(range)) => range.strip_prefix(namespace),
+                Some(Response::ResponsePut(put)) => put.strip_prefix(namespace),
+                Some(Response::ResponseDeleteRange(delete)) => delete.strip_prefix(namespace),
+                Some(Response::ResponseTxn(txn)) => txn.strip_prefix(namespace),
                 None => {}
             }
         }
     }
 }
 
-impl Outward for WatchResponse {
-    fn leave(&mut self, namespace: &Namespace) {
+impl ResponseWithKeys for WatchResponse {
+    fn strip_prefix(&mut self, namespace: &Namespace) {
         for event in &mut self.events {
-            leave_all(event.kv.iter_mut().chain(&mut event.prev_kv), namespace);
+            strip_prefixes(event.kv.iter_mut().chain(&mut event.prev_kv), namespace);
         }
     }
 }
 
-impl Outward for LeaseTimeToLiveResponse {
+impl ResponseWithKeys for LeaseTimeToLiveResponse {
     /// Leaves out keys outside the namespace.
-    fn leave(&mut self, namespace: &Namespace) {
+    fn strip_prefix(&mut self, namespace: &Namespace) {
         self.keys.retain(|key| key.starts_with(&namespace.0));
-        self.keys.iter_mut().for_each(|key| namespace.leave(key));
+        self.keys.iter_mut().for_each(|key| namespace.strip_prefix(key));
     }
 }
 
-impl Outward for LockResponse {
-    fn leave(&mut self, namespace: &Namespace) {
-        namespace.leave(&mut self.key);
+impl ResponseWithKeys for LockResponse {
+    fn strip_prefix(&mut self, namespace: &Namespace) {
+        namespace.strip_prefix(&mut self.key);
     }
 }
 
-impl Outward for UnlockResponse {
-    fn leave(&mut self, _: &Namespace) {}
+impl ResponseWithKeys for UnlockResponse {
+    fn strip_prefix(&mut self, _: &Namespace) {}
 }
 
-impl Outward for CampaignResponse {
-    fn leave(&mut self, namespace: &Namespace) {
+impl ResponseWithKeys for CampaignResponse {
+    fn strip_prefix(&mut self, namespace: &Namespace) {
         if let Some(leader) = &mut self.leader {
-            namespace.leave(&mut leader.name);
-            namespace.leave(&mut leader.key);
+            namespace.strip_prefix(&mut leader.name);
+            namespace.strip_prefix(&mut leader.key);
         }
     }
 }
 
-impl Outward for LeaderResponse {
-    fn leave(&mut self, namespace: &Namespace) {
-        leave_all(&mut self.kv, namespace);
+impl ResponseWithKeys for LeaderResponse {
+    fn strip_prefix(&mut self, namespace: &Namespace) {
+        strip_prefixes(&mut self.kv, namespace);
     }
 }
 
-impl Outward for ProclaimResponse {
-    fn leave(&mut self, _: &Namespace) {}
+impl ResponseWithKeys for ProclaimResponse {
+    fn strip_prefix(&mut self, _: &Namespace) {}
 }
 
-impl Outward for ResignResponse {
-    fn leave(&mut self, _: &Namespace) {}
+impl ResponseWithKeys for ResignResponse {
+    fn strip_prefix(&mut self, _: &Namespace) {}
 }
 
 #[cfg(test)]
@@ -313,7 +313,7 @@ mod tests {
     fn ranges_stay_within_the_namespace() {
         let range = |prefix: &str, key: &'static [u8], end: &'static [u8]| {
             let (mut key, mut end) = (Bytes::from_static(key), Bytes::from_static(end));
-            Namespace::new(prefix).enter_range(&mut key, &mut end);
+            Namespace::new(prefix).add_range_prefix(&mut key, &mut end);
             (key, end)
         };
         let pair =
@@ -325,7 +325,7 @@ mod tests {
         assert_eq!(range("", b"k", b"\0"), pair(b"k", b"\0"));
         // Nothing comes after such a namespace.
         let (mut key, mut end) = pair(b"k", b"\0");
-        Namespace(Bytes::from_static(b"\xff")).enter_range(&mut key, &mut end);
+        Namespace(Bytes::from_static(b"\xff")).add_range_prefix(&mut key, &mut end);
         assert_eq!((key, end), pair(b"\xffk", b"\0"));
     }
 
@@ -354,17 +354,17 @@ mod tests {
     }
 
     #[test]
-    fn the_prefix_is_removed_from_answers() {
+    fn the_prefix_is_removed_from_responses() {
         let namespace = Namespace::new("n/");
         let pair = || KeyValue { key: Bytes::from_static(b"n/k"), ..KeyValue::default() };
         let event = Event { kv: Some(pair()), prev_kv: Some(pair()), ..Event::default() };
         let watch = WatchResponse { events: vec![event], ..WatchResponse::default() };
-        let left = namespace.answer::<WatchResponse>(watch.encode_to_vec().into()).unwrap();
+        let left = namespace.response::<WatchResponse>(watch.encode_to_vec().into()).unwrap();
         let text = format!("{:?}", WatchResponse::decode(left).unwrap());
         assert_eq!(text.matches("b\"k\"").count(), 2, "{text}");
         let keys = vec![Bytes::from_static(b"n/a"), Bytes::from_static(b"others")];
         let lease = LeaseTimeToLiveResponse { keys, ..LeaseTimeToLiveResponse::default() };
-        let left = namespace.answer::<LeaseTimeToLiveResponse>(lease.encode_to_vec().into()).unwrap();
+        let left = namespace.response::<LeaseTimeToLiveResponse>(lease.encode_to_vec().into()).unwrap();
         assert_eq!(LeaseTimeToLiveResponse::decode(left).unwrap().keys, ["a"]);
     }
 }

@@ -21,17 +21,18 @@ use crate::kv::Ranges;
 use crate::metrics::Metrics;
 use crate::watch::{self, Feeds};
 
-/// How long a read may take, and creating a watch (etcd's figures).
+/// The timeout of a health check's read (etcd's figure).
 const READ: Duration = Duration::from_secs(1);
+/// The timeout for creating a health check's watch (etcd's figure).
 const WATCH: Duration = Duration::from_secs(3);
 
-/// How long reading a member's metrics may take.
+/// The timeout for reading a member's metrics.
 const SCRAPE: Duration = Duration::from_secs(5);
 
 /// The key for health checks (etcd's).
 const KEY: Bytes = Bytes::from_static(b"a");
 
-/// The pages of a proxy.
+/// The state that the proxy's HTTP paths need.
 #[derive(Clone)]
 pub(crate) struct Pages {
     pub(crate) ranges: Ranges,
@@ -44,8 +45,8 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    /// Answers a request by its path. Profiles are only on the client port.
-    pub(crate) async fn answer(&self, request: &Request<()>, is_client_port: bool) -> Response<Bytes> {
+    /// Serves a request by its path. Profiles are served only on the client port.
+    pub(crate) async fn serve(&self, request: &Request<()>, is_client_port: bool) -> Response<Bytes> {
         if let Some(elsewhere) = to_clean_path(request) {
             return elsewhere;
         }
@@ -63,14 +64,14 @@ impl Pages {
                 Some(rest) => {
                     let query = request.uri().query().unwrap_or_default();
                     let seconds = query.split('&').find_map(|pair| pair.strip_prefix("seconds="));
-                    profile::answer(rest, seconds, None).await
+                    profile::serve(rest, seconds, None).await
                 }
                 None => not_found(),
             },
         }
     }
 
-    /// The metrics of one member after the other, until one answers.
+    /// The metrics of the first member that responds.
     async fn cluster_metrics(&self) -> Response<Bytes> {
         let (settings, tls) = &*self.web;
         for endpoint in self.ranges.upstream.client.endpoints() {
@@ -82,14 +83,14 @@ impl Pages {
         error(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error")
     }
 
-    /// Checks that the cluster answers a read.
+    /// Checks that the cluster serves a read.
     ///
     /// # Errors
-    /// It does not, for this reason.
+    /// The read fails or times out.
     pub(crate) async fn read(&self) -> Result<(), String> {
-        let question = RangeRequest { key: KEY, keys_only: true, ..RangeRequest::default() };
+        let request = RangeRequest { key: KEY, keys_only: true, ..RangeRequest::default() };
         let metadata = MetadataMap::new();
-        let reading = self.ranges.range(&metadata, question.encode_to_vec().into());
+        let reading = self.ranges.range(&metadata, request.encode_to_vec().into());
         match timeout(READ, reading).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(status)) if is_refusal(&status) => Ok(()),
@@ -103,9 +104,9 @@ impl Pages {
         self.read().await?;
         let create = WatchCreateRequest { key: KEY, ..WatchCreateRequest::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let questions = stream::iter([Ok(Bytes::from(request.encode_to_vec()))]).boxed();
-        let mut answers = watch::answers(Arc::clone(&self.feeds), &MetadataMap::new(), questions);
-        match timeout(WATCH, answers.next()).await {
+        let requests = stream::iter([Ok(Bytes::from(request.encode_to_vec()))]).boxed();
+        let mut responses = watch::responses(Arc::clone(&self.feeds), &MetadataMap::new(), requests);
+        match timeout(WATCH, responses.next()).await {
             Ok(Some(Ok(_))) => Ok(()),
             Ok(Some(Err(status))) => Err(format!("WATCH ERROR:{}", status.message())),
             Ok(None) | Err(_) => Err("WATCH TIMEOUT".to_owned()),
@@ -115,7 +116,7 @@ impl Pages {
 
 const METRICS: &str = "text/plain; version=0.0.4";
 
-/// Whether an error only means that the cluster requires a user: it works.
+/// Whether an error only means that the cluster requires authentication, which shows that the cluster works.
 fn is_refusal(status: &Status) -> bool {
     status.code() == Code::PermissionDenied || status.message() == api::Error::UserEmpty.message()
 }
@@ -139,7 +140,7 @@ fn health(path: &str, result: Result<(), String>) -> Response<Bytes> {
 pub(crate) struct MetricsPort(pub(crate) Pages);
 
 impl MetricsPort {
-    /// No calls are served there.
+    /// Fixed HTTP/2 settings. The gRPC flags do not apply, since this port serves no calls.
     pub(crate) const HTTP2: Http2 = Http2 {
         max_concurrent_streams: 100,
         keepalive_min_time: Duration::ZERO,
@@ -169,6 +170,6 @@ impl RequestHandler for MetricsPort {
         request: &mut http::Request<()>,
         _: &mut Option<RequestBody>,
     ) -> http::Response<Body> {
-        self.0.answer(request, false).await.map(|text| Body::new(Full::new(text)))
+        self.0.serve(request, false).await.map(|text| Body::new(Full::new(text)))
     }
 }

@@ -1,4 +1,4 @@
-//! `--experimental-enable-grpc-logging`: logs every request and answer as JSON, without passwords and tokens.
+//! `--experimental-enable-grpc-logging`: logs every request and response as JSON, without passwords and tokens.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, Value};
 use tonic::Status;
 
-/// The messages of all methods.
+/// The descriptors of all methods, for decoding their messages.
 pub(crate) struct Payloads(DescriptorPool);
 
 /// Fields that are not logged.
@@ -46,9 +46,9 @@ struct About {
 }
 
 impl CallLog {
-    pub(crate) fn request(&self, question: &Bytes) {
+    pub(crate) fn request(&self, request: &Bytes) {
         let About { service, method, remote, messages } = &*self.0;
-        let content = messages.as_ref().map(|(question_of, _)| json(question_of, question));
+        let content = messages.as_ref().map(|(request_type, _)| json(request_type, request));
         tracing::info!(
             "grpc.request.content" = content.unwrap_or_default(),
             "grpc.service" = service,
@@ -58,10 +58,10 @@ impl CallLog {
         );
     }
 
-    pub(crate) fn response(&self, answer: &Result<Bytes, Status>) {
+    pub(crate) fn response(&self, response: &Result<Bytes, Status>) {
         let About { service, method, remote, messages } = &*self.0;
-        let (content, error) = match (answer, messages) {
-            (Ok(answer), Some((_, answer_of))) => (json(answer_of, answer), String::new()),
+        let (content, error) = match (response, messages) {
+            (Ok(response), Some((_, response_type))) => (json(response_type, response), String::new()),
             (Ok(_), None) => Default::default(),
             (Err(status), _) => (String::new(), status.message().to_owned()),
         };
@@ -98,10 +98,10 @@ mod tests {
     #[test]
     fn messages_are_json_without_secrets() {
         let payloads = Arc::new(Payloads::new());
-        let content = |method: Method, is_answer: bool, bytes: Vec<u8>| {
+        let content = |method: Method, is_response: bool, bytes: Vec<u8>| {
             let log = Arc::clone(&payloads).of_call(method, None);
-            let (question, answer) = log.0.messages.clone().unwrap();
-            json(if is_answer { &answer } else { &question }, &bytes.into())
+            let (request, response) = log.0.messages.clone().unwrap();
+            json(if is_response { &response } else { &request }, &bytes.into())
         };
         let put = PutRequest { key: "k".into(), lease: 7, ..PutRequest::default() };
         assert_eq!(content(Method::Put, false, put.encode_to_vec()), r#"{"key":"aw==","lease":"7"}"#);

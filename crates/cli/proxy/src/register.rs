@@ -20,10 +20,10 @@ use crate::upstream::Upstream;
 /// The time between two attempts to register (etcd's).
 const RETRY: Duration = Duration::from_secs(1);
 
-/// How long a single call may take.
+/// The timeout of a single call.
 const LIMIT: Duration = Duration::from_secs(5);
 
-/// How long removing the entry may take when the proxy stops. Otherwise it ends with its lease.
+/// The timeout for removing the entry when the proxy stops. If that fails, the entry expires with its lease.
 const UNREGISTER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The value of an entry.
@@ -34,7 +34,7 @@ struct Entry {
     op: u8,
     #[serde(default)]
     addr: String,
-    /// For proxies JSON in a string, for other programs anything.
+    /// A proxy stores [`About`] here, as JSON inside a string. Other programs may store any value.
     #[serde(default)]
     metadata: serde_json::Value,
 }
@@ -86,13 +86,13 @@ impl Registry {
         let key = self.entries();
         let range_end = prefix_end(&key);
         let request = RangeRequest { key, range_end, serializable: true, ..RangeRequest::default() };
-        let question = request.encode_to_vec().into();
-        let answer = self.upstream.ask::<RangeRequest>(metadata, question).await;
-        let found = answer.ok().and_then(|answer| RangeResponse::decode(answer).ok()).unwrap_or_default();
+        let encoded_request = request.encode_to_vec().into();
+        let response = self.upstream.forward_with_keys::<RangeRequest>(metadata, encoded_request).await;
+        let found = response.ok().and_then(|response| RangeResponse::decode(response).ok()).unwrap_or_default();
         found.kvs.iter().filter_map(|pair| read(&pair.value)).collect()
     }
 
-    /// Registers the proxy until `stopping`, and again whenever the lease has ended.
+    /// Registers the proxy until `stopping`, and again whenever the lease has expired.
     pub(crate) async fn keep(self: Arc<Registry>, stopping: impl Future<Output = ()>) {
         let mut stopping = std::pin::pin!(stopping);
         loop {
@@ -129,10 +129,10 @@ impl Registry {
         let client = &self.upstream.client;
         let session = Session::start(client, self.ttl).await.map_err(|error| error.to_string())?;
         let mut key = Bytes::from(format!("{}/{}", self.prefix, self.address));
-        self.upstream.namespace.enter(&mut key);
+        self.upstream.namespace.add_prefix(&mut key);
         let value = entry(&self.address, hostname()).into();
         let put = PutRequest { key, value, lease: session.lease, ..PutRequest::default() };
-        match client.ask(put, Some(Instant::now() + LIMIT)).await {
+        match client.call(put, Some(Instant::now() + LIMIT)).await {
             Ok(_) => Ok(session),
             Err(error) => {
                 self.leave(session.lease).await;
@@ -143,7 +143,7 @@ impl Registry {
 
     async fn leave(&self, lease: i64) {
         let revoke = LeaseRevokeRequest { id: lease };
-        if let Err(error) = self.upstream.client.ask(revoke, Some(Instant::now() + UNREGISTER_TIMEOUT)).await
+        if let Err(error) = self.upstream.client.call(revoke, Some(Instant::now() + UNREGISTER_TIMEOUT)).await
         {
             tracing::warn!(%error, "failed to deregister the proxy; its registration remains until its lease expires");
         }

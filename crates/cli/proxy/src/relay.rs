@@ -1,7 +1,6 @@
 //! Moves bytes between two sockets.
 //!
-//! Short messages are read and written. After a read that fills the buffer, bytes pass through a pipe instead, which saves both
-//! copies. A connection holds a pipe only while bytes are in it, and copies them if it gets none.
+//! Short messages are copied through a buffer. After a read that fills the buffer, bytes are spliced through a pipe instead, which avoids copying them to and from user space. A connection holds a pipe only while bytes are in it, and falls back to the buffer if no pipe is free.
 
 use std::io::{self, ErrorKind, PipeReader, PipeWriter};
 use std::os::fd::AsFd as _;
@@ -12,11 +11,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 
-/// The most bytes of one read. A pod fits.
+/// The most bytes of one read. A typical Kubernetes Pod object fits.
 const BUFFER: usize = 32 << 10;
 
-/// The number of pipes, which are among the reserved files, and the bytes that each holds.
+/// The number of pipes. Their descriptors count toward the files that the process reserves beside its connections.
 const PIPES: usize = 16;
+/// The bytes that each pipe holds.
 const PIPE_BYTES: usize = 1 << 20;
 
 type Pipe = (PipeReader, PipeWriter);
@@ -24,7 +24,7 @@ type Pipe = (PipeReader, PipeWriter);
 /// The empty pipes that all connections share.
 pub(crate) struct Relay(Mutex<Vec<Pipe>>);
 
-/// A pipe in use. One that may still have bytes of its connection is replaced.
+/// A borrowed pipe, which returns to the relay when this is dropped. If it may still hold bytes of its connection, a new pipe replaces it, so that they reach no other client.
 struct Lent<'a> {
     relay: &'a Relay,
     pipe: Option<Pipe>,
@@ -46,10 +46,10 @@ impl Relay {
         Relay(Mutex::new((0..PIPES).filter_map(|_| large_pipe(PIPE_BYTES).ok()).collect()))
     }
 
-    /// Forwards both directions, with their ends.
+    /// Forwards both directions until both have ended. A half-close is forwarded too.
     ///
     /// # Errors
-    /// One side has gone.
+    /// One side has disconnected.
     pub(crate) async fn join(&self, one: &mut TcpStream, other: &mut TcpStream) -> io::Result<()> {
         let ((from_one, to_one), (from_other, to_other)) = (one.split(), other.split());
         tokio::try_join!(self.forward(from_one, to_other), self.forward(from_other, to_one)).map(drop)
@@ -158,7 +158,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[tokio::test]
-    async fn bytes_that_a_broken_connection_leaves_in_a_pipe_reach_no_other() {
+    async fn a_broken_connection_leaks_no_piped_bytes_to_another() {
         let relay = Arc::new(Relay::new());
         relay.0.lock().truncate(1);
         let (client, server, joined) = relayed(&relay).await;

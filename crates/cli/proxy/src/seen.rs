@@ -1,4 +1,4 @@
-//! The newest revision in any answer of this proxy.
+//! Tracks the newest revision in any response of this proxy. The cache and the watches use it, so that no client sees the revision go back.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -7,27 +7,27 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
 
-/// The newest revision in an answer that was passed on, and its header.
+/// The newest revision in any forwarded response, and that response's header.
 #[derive(Debug, Default)]
 pub(crate) struct Seen {
     revision: AtomicI64,
     header: Mutex<ResponseHeader>,
 }
 
-/// The first field of every answer.
+/// Decodes only the header, which is the first field of every response.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Headed {
     #[prost(message, optional, tag = "1")]
     header: Option<ResponseHeader>,
 }
 
-/// The header of an encoded answer.
-pub(crate) fn header_of(answer: &Bytes) -> ResponseHeader {
-    Headed::decode(answer.clone()).ok().and_then(|answer| answer.header).unwrap_or_default()
+/// The header of an encoded response.
+pub(crate) fn header_of(response: &Bytes) -> ResponseHeader {
+    Headed::decode(response.clone()).ok().and_then(|response| response.header).unwrap_or_default()
 }
 
 impl Seen {
-    /// Records the header of an answer before that is passed on.
+    /// Records the header of a response. Call it before the response is forwarded.
     pub(crate) fn note(&self, header: &ResponseHeader) {
         if header.revision > 0
             && self.revision.fetch_max(header.revision, Ordering::AcqRel) <= header.revision
@@ -36,8 +36,7 @@ impl Seen {
         }
     }
 
-    /// Records the header of a linearizable answer. `before` is the newest revision before the request. If the answer is older,
-    /// the cluster was restored from a backup.
+    /// Lowers the newest revision if a linearizable response is older than `before`, the newest revision before its request. That happens only if the cluster was restored from a backup.
     pub(crate) fn correct(&self, header: &ResponseHeader, before: i64) {
         if header.revision < before {
             tracing::warn!(before, now = header.revision, "the cluster's revision has decreased");
@@ -46,12 +45,12 @@ impl Seen {
         }
     }
 
-    /// The newest revision of all answers so far.
+    /// The newest revision of all responses so far.
     pub(crate) fn revision(&self) -> i64 {
         self.revision.load(Ordering::Acquire)
     }
 
-    /// A header for the proxy's own answers.
+    /// A header for the proxy's own responses.
     pub(crate) fn header(&self) -> ResponseHeader {
         ResponseHeader { revision: self.revision(), ..*self.header.lock() }
     }
@@ -64,12 +63,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_counts() {
+    fn the_newest_revision_is_kept() {
         let seen = Seen::default();
         for (revision, newest) in [(5, 5), (3, 5), (0, 5), (9, 9)] {
             let header = Some(ResponseHeader { revision, member_id: 7, ..ResponseHeader::default() });
-            let answer = PutResponse { header, prev_kv: None }.encode_to_vec().into();
-            seen.note(&header_of(&answer));
+            let response = PutResponse { header, prev_kv: None }.encode_to_vec().into();
+            seen.note(&header_of(&response));
             assert_eq!((seen.revision(), seen.header().revision), (newest, newest));
         }
         let at = |revision| ResponseHeader { revision, ..ResponseHeader::default() };

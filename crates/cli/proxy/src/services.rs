@@ -1,7 +1,6 @@
-//! Routes calls.
+//! Routes the calls that `grpc-proxy` receives.
 //!
-//! Messages are not decoded, and metadata are passed on, so that calls of later versions work. The methods whose messages the
-//! proxy has to change are listed in [`Services::answer`] and [`Services::stream`].
+//! Most messages are forwarded without being decoded, with their metadata, so that fields of later versions work. The methods whose messages the proxy has to change are listed in [`Services::serve_unary`] and [`Services::stream`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,10 +29,10 @@ use crate::inflate::inflate_messages;
 use crate::kv::Ranges;
 use crate::pages::Pages;
 use crate::payloads::{CallLog, Payloads};
-use crate::upstream::{Answers, Upstream};
+use crate::upstream::{MessageStream, Upstream};
 use crate::watch::{self, Feeds};
 
-/// The compression of requests, and of the responses to those.
+/// The only accepted compression. A compressed request gets a compressed response.
 const GZIP: CompressionEncoding = CompressionEncoding::Gzip;
 
 /// Messages up to this size are read even if `--max-send-bytes` is less, so that the error has etcd's text (Go's figure).
@@ -83,7 +82,7 @@ impl RequestHandler for Services {
         request: &mut http::Request<()>,
         _: &mut Option<RequestBody>,
     ) -> http::Response<Body> {
-        self.0.pages.answer(request, true).await.map(|text| Body::new(Full::new(text)))
+        self.0.pages.serve(request, true).await.map(|text| Body::new(Full::new(text)))
     }
 }
 
@@ -130,134 +129,134 @@ impl Services {
         };
         let services = self.clone();
         if method.kind() == MethodKind::Unary {
-            let answer = service_fn(move |request: Request<Bytes>| {
+            let service = service_fn(move |request: Request<Bytes>| {
                 let (services, log) = (services.clone(), log.clone());
                 async move {
-                    let (metadata, _, question) = request.into_parts();
+                    let (metadata, _, request) = request.into_parts();
                     if let Some(log) = &log {
-                        log.request(&question);
+                        log.request(&request);
                     }
-                    let answer = services.answer(method, &passed_on(metadata), question).await;
+                    let response = services.serve_unary(method, &passed_on(metadata), request).await;
                     if let Some(log) = &log {
-                        log.response(&answer);
+                        log.response(&response);
                     }
-                    answer.map(Response::new)
+                    response.map(Response::new)
                 }
             });
-            return grpc.unary(answer, request).await;
+            return grpc.unary(service, request).await;
         }
-        let answer = service_fn(move |request: Request<Streaming<Bytes>>| {
+        let service = service_fn(move |request: Request<Streaming<Bytes>>| {
             let (services, log) = (services.clone(), log.clone());
             async move {
-                let (metadata, _, questions) = request.into_parts();
-                let answers = services.stream(method, passed_on(metadata), questions, log.clone()).await?;
-                let answers = match log {
-                    Some(log) => answers.inspect(move |answer| log.response(answer)).boxed(),
-                    None => answers,
+                let (metadata, _, requests) = request.into_parts();
+                let responses = services.stream(method, passed_on(metadata), requests, log.clone()).await?;
+                let responses = match log {
+                    Some(log) => responses.inspect(move |response| log.response(response)).boxed(),
+                    None => responses,
                 };
-                Ok(Response::new(answers))
+                Ok(Response::new(responses))
             }
         });
-        grpc.streaming(answer, request).await
+        grpc.streaming(service, request).await
     }
 
-    /// Answers a unary call.
-    async fn answer(&self, method: Method, metadata: &MetadataMap, question: Bytes) -> Result<Bytes, Status> {
+    /// Serves a unary call.
+    async fn serve_unary(&self, method: Method, metadata: &MetadataMap, request: Bytes) -> Result<Bytes, Status> {
         let Inner { upstream, ranges, members, .. } = &*self.0;
         match method {
-            Method::Range => ranges.range(metadata, question).await,
-            Method::Put => upstream.ask::<PutRequest>(metadata, question).await,
-            Method::DeleteRange => upstream.ask::<DeleteRangeRequest>(metadata, question).await,
-            Method::Txn => upstream.ask::<TxnRequest>(metadata, question).await,
+            Method::Range => ranges.range(metadata, request).await,
+            Method::Put => upstream.forward_with_keys::<PutRequest>(metadata, request).await,
+            Method::DeleteRange => upstream.forward_with_keys::<DeleteRangeRequest>(metadata, request).await,
+            Method::Txn => upstream.forward_with_keys::<TxnRequest>(metadata, request).await,
             Method::LeaseTimeToLive => {
-                let answer = upstream.pass(method, metadata, question).await?;
-                upstream.namespace.answer::<LeaseTimeToLiveResponse>(answer)
+                let response = upstream.pass(method, metadata, request).await?;
+                upstream.namespace.response::<LeaseTimeToLiveResponse>(response)
             }
-            Method::MemberList => members.list(metadata, question).await,
-            Method::Lock => self.until_stop(upstream.ask::<LockRequest>(metadata, question)).await,
-            Method::Unlock => upstream.ask::<UnlockRequest>(metadata, question).await,
-            Method::Campaign => self.until_stop(upstream.ask::<CampaignRequest>(metadata, question)).await,
-            Method::Proclaim => upstream.ask::<ProclaimRequest>(metadata, question).await,
-            Method::Leader => upstream.ask::<LeaderRequest>(metadata, question).await,
-            Method::Resign => upstream.ask::<ResignRequest>(metadata, question).await,
+            Method::MemberList => members.list(metadata, request).await,
+            Method::Lock => self.until_stop(upstream.forward_with_keys::<LockRequest>(metadata, request)).await,
+            Method::Unlock => upstream.forward_with_keys::<UnlockRequest>(metadata, request).await,
+            Method::Campaign => self.until_stop(upstream.forward_with_keys::<CampaignRequest>(metadata, request)).await,
+            Method::Proclaim => upstream.forward_with_keys::<ProclaimRequest>(metadata, request).await,
+            Method::Leader => upstream.forward_with_keys::<LeaderRequest>(metadata, request).await,
+            Method::Resign => upstream.forward_with_keys::<ResignRequest>(metadata, request).await,
             Method::Compact
             | Method::AuthEnable
             | Method::AuthDisable
             | Method::AuthStatus
             | Method::Authenticate => {
-                let answer = upstream.pass(method, metadata, question).await;
-                // Cached answers may be compacted, or no longer permitted.
+                let response = upstream.pass(method, metadata, request).await;
+                // Cached responses may be compacted, or no longer permitted.
                 ranges.clear_cache();
-                answer
+                response
             }
-            _ => upstream.pass(method, metadata, question).await,
+            _ => upstream.pass(method, metadata, request).await,
         }
     }
 
-    /// Answers a call with a stream of requests or answers.
+    /// Serves a call with a stream of requests or responses.
     async fn stream(
         &self,
         method: Method,
         metadata: MetadataMap,
-        mut questions: Streaming<Bytes>,
+        mut requests: Streaming<Bytes>,
         log: Option<CallLog>,
-    ) -> Result<Answers, Status> {
+    ) -> Result<MessageStream, Status> {
         let Inner { upstream, feeds, calls, .. } = &*self.0;
         if method.kind() == MethodKind::BidiStream {
             let Messages { received, sent, .. } = calls.messages(method);
-            let questions = questions.inspect_ok(move |question| {
+            let requests = requests.inspect_ok(move |request| {
                 received.inc();
                 if let Some(log) = &log {
-                    log.request(question);
+                    log.request(request);
                 }
             });
-            let answers = if method == Method::Watch {
-                watch::answers(Arc::clone(feeds), &metadata, questions.boxed())
+            let responses = if method == Method::Watch {
+                watch::responses(Arc::clone(feeds), &metadata, requests.boxed())
             } else {
-                upstream.converse(method, metadata, questions.boxed())
+                upstream.forward_bidirectional(method, metadata, requests.boxed())
             };
-            return Ok(self.stream_until_stop(answers).inspect_ok(move |_| sent.inc()).boxed());
+            return Ok(self.stream_until_stop(responses).inspect_ok(move |_| sent.inc()).boxed());
         }
-        let question = questions.message().await?;
-        let question = question.ok_or_else(|| Status::internal("Missing request message."))?;
+        let request = requests.message().await?;
+        let request = request.ok_or_else(|| Status::internal("Missing request message."))?;
         if let Some(log) = &log {
-            log.request(&question);
+            log.request(&request);
         }
         match method {
             Method::RangeStream => {
-                upstream.stream_keys::<RangeRequest, RangeStreamResponse>(method, metadata, question)
+                upstream.stream_keys::<RangeRequest, RangeStreamResponse>(method, metadata, request)
             }
             Method::Observe => {
-                let answers =
-                    upstream.stream_keys::<LeaderRequest, LeaderResponse>(method, metadata, question)?;
-                Ok(self.stream_until_stop(answers))
+                let responses =
+                    upstream.stream_keys::<LeaderRequest, LeaderResponse>(method, metadata, request)?;
+                Ok(self.stream_until_stop(responses))
             }
-            _ => Ok(upstream.stream(method, metadata, question)),
+            _ => Ok(upstream.stream(method, metadata, request)),
         }
     }
 
-    /// The error for calls that have no end of their own, once the proxy stops. Clients treat it like a lost connection.
+    /// Completes when the proxy stops, with the error for calls that could wait forever, such as watches and locks. Clients treat that error like a lost connection.
     fn stop(&self) -> impl Future<Output = Status> + use<> {
         let mut stopped = self.0.stopped.clone();
         async move {
-            // An error means that the sender has gone.
+            // An error means that the sender was dropped, which is a stop too.
             let _ = stopped.wait_for(|stopped| *stopped).await;
             Status::unavailable("the proxy is stopping")
         }
     }
 
-    async fn until_stop(&self, answer: impl Future<Output = Result<Bytes, Status>>) -> Result<Bytes, Status> {
+    async fn until_stop(&self, response: impl Future<Output = Result<Bytes, Status>>) -> Result<Bytes, Status> {
         tokio::select! {
             biased;
-            answer = answer => answer,
+            response = response => response,
             error = self.stop() => Err(error),
         }
     }
 
-    fn stream_until_stop(&self, answers: Answers) -> Answers {
-        let mut answers = answers.take_until(Box::pin(self.stop()));
+    fn stream_until_stop(&self, responses: MessageStream) -> MessageStream {
+        let mut responses = responses.take_until(Box::pin(self.stop()));
         stream::poll_fn(move |context| {
-            answers.poll_next_unpin(context).map(|next| next.or_else(|| answers.take_result().map(Err)))
+            responses.poll_next_unpin(context).map(|next| next.or_else(|| responses.take_result().map(Err)))
         })
         .boxed()
     }

@@ -17,13 +17,13 @@ thread_local! {
     static CLIENT: OnceCell<Client> = const { OnceCell::new() };
 }
 
-/// The client of the calling thread, if [`beside`] has started that.
+/// The calling thread's client of the cluster, if [`beside`] has started this thread.
 pub(crate) fn client() -> Option<Client> {
     CLIENT.with(|client| client.get().cloned())
 }
 
 /// Runs `work` on the calling thread, which becomes the first of `threads`. Meanwhile it starts up to `most - 1` others as they are
-/// needed, and each calls `connect`. They have ended when this returns, and the caller's runtime must end next.
+/// needed, and each calls `connect`. They have exited when this returns, and the caller must shut down its own runtime next.
 pub(crate) async fn beside(
     threads: Arc<Threads>,
     most: usize,
@@ -44,7 +44,7 @@ pub(crate) async fn beside(
                     threads.enter(number);
                 };
                 let _ = report.send(connect().await.map(enter));
-                // Nothing is sent, so this waits for the sender's end.
+                // Nothing is ever sent, so this waits until the sender is dropped.
                 let _ = stopped.changed().await;
             })?);
             has_entered.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
@@ -62,7 +62,7 @@ pub(crate) async fn beside(
         () = widen => {}
     }
     drop(stop);
-    // A task that has moved still uses the timers of its former runtime, so all threads end before any runtime does.
+    // A task that has moved still uses the timers of its former runtime, so all threads are joined before any runtime is shut down.
     let runtimes: Vec<Runtime> = started.into_iter().filter_map(|thread| thread.join().ok()?.ok()).collect();
     runtimes.into_iter().for_each(Runtime::shutdown_background);
 }

@@ -1,4 +1,4 @@
-//! Calls to the cluster.
+//! Forwards encoded requests to the cluster, and applies the namespace to those with keys.
 
 use std::sync::Arc;
 
@@ -10,16 +10,16 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use tonic::metadata::MetadataMap;
 use tonic::{Status, Streaming};
 
-use crate::namespace::{Inward, Namespace, Outward};
+use crate::namespace::{RequestWithKeys, Namespace, ResponseWithKeys};
 use crate::seen::{Seen, header_of};
 
-/// The encoded answers of a call.
-pub(crate) type Answers = BoxStream<'static, Result<Bytes, Status>>;
+/// A stream of encoded messages, in either direction of a call.
+pub(crate) type MessageStream = BoxStream<'static, Result<Bytes, Status>>;
 
 /// The cluster behind the proxy.
 #[derive(Clone)]
 pub(crate) struct Upstream {
-    /// That of the first thread.
+    /// The client of the first thread. Other threads have their own: see [`Upstream::nearest`].
     pub(crate) client: Client,
     pub(crate) namespace: Namespace,
     pub(crate) seen: Arc<Seen>,
@@ -36,75 +36,74 @@ impl Upstream {
     /// Forwards a request unchanged.
     ///
     /// # Errors
-    /// Those of the cluster, or it cannot be reached.
+    /// The request is too large, or the cluster returns an error or cannot be reached.
     pub(crate) async fn pass(
         &self,
         method: Method,
         metadata: &MetadataMap,
-        question: Bytes,
+        request: Bytes,
     ) -> Result<Bytes, Status> {
-        if question.len() > self.max_send {
-            let (size, most) = (question.len(), self.max_send);
+        if request.len() > self.max_send {
+            let (size, most) = (request.len(), self.max_send);
             return Err(Status::resource_exhausted(format!(
                 "trying to send message larger than max ({size} vs. {most})"
             )));
         }
-        let answer = self.nearest().forward(method, metadata, question).await?.into_inner();
-        self.seen.note(&header_of(&answer));
-        Ok(answer)
+        let response = self.nearest().forward(method, metadata, request).await?.into_inner();
+        self.seen.note(&header_of(&response));
+        Ok(response)
     }
 
     /// Forwards a request with keys.
     ///
     /// # Errors
     /// As those of [`Upstream::pass`].
-    pub(crate) async fn ask<Q: Inward + UnaryRequest<Response: Outward>>(
+    pub(crate) async fn forward_with_keys<Q: RequestWithKeys + UnaryRequest<Response: ResponseWithKeys>>(
         &self,
         metadata: &MetadataMap,
-        question: Bytes,
+        request: Bytes,
     ) -> Result<Bytes, Status> {
-        let question = self.namespace.request::<Q>(question)?;
-        self.namespace.answer::<Q::Response>(self.pass(Q::METHOD, metadata, question).await?)
+        let request = self.namespace.request::<Q>(request)?;
+        self.namespace.response::<Q::Response>(self.pass(Q::METHOD, metadata, request).await?)
     }
 
-    /// Forwards a request for a stream of answers, without waiting for the first.
-    pub(crate) fn stream(&self, method: Method, metadata: MetadataMap, question: Bytes) -> Answers {
+    /// Forwards a request for a stream of responses, without waiting for the first.
+    pub(crate) fn stream(&self, method: Method, metadata: MetadataMap, request: Bytes) -> MessageStream {
         let client = self.nearest();
-        let opened = async move { client.forward_answers(method, &metadata, question).await.map(plain) };
+        let opened = async move { client.forward_server_stream(method, &metadata, request).await.map(plain) };
         stream::once(opened).try_flatten().boxed()
     }
 
     /// As [`Upstream::stream`], for a request with keys.
-    pub(crate) fn stream_keys<Q: Inward, A: Outward>(
+    pub(crate) fn stream_keys<Q: RequestWithKeys, A: ResponseWithKeys>(
         &self,
         method: Method,
         metadata: MetadataMap,
-        question: Bytes,
-    ) -> Result<Answers, Status> {
-        let question = self.namespace.request::<Q>(question)?;
+        request: Bytes,
+    ) -> Result<MessageStream, Status> {
+        let request = self.namespace.request::<Q>(request)?;
         let namespace = self.namespace.clone();
-        let answers = self.stream(method, metadata, question);
-        Ok(answers.map(move |answer| namespace.answer::<A>(answer?)).boxed())
+        let responses = self.stream(method, metadata, request);
+        Ok(responses.map(move |response| namespace.response::<A>(response?)).boxed())
     }
 
-    /// Forwards a stream of requests. It ends with the client's stream.
-    pub(crate) fn converse(&self, method: Method, metadata: MetadataMap, questions: Answers) -> Answers {
+    /// Forwards a bidirectional stream. The forwarded requests end when the client's stream ends or fails.
+    pub(crate) fn forward_bidirectional(&self, method: Method, metadata: MetadataMap, requests: MessageStream) -> MessageStream {
         let client = self.nearest();
-        let questions = questions.take_while(|question| std::future::ready(question.is_ok()));
-        let questions = questions.filter_map(|question| std::future::ready(question.ok())).boxed();
-        let opened = async move { client.forward_stream(method, &metadata, questions).await.map(plain) };
+        let requests = requests.take_while(|request| std::future::ready(request.is_ok()));
+        let requests = requests.filter_map(|request| std::future::ready(request.ok())).boxed();
+        let opened = async move { client.forward_stream(method, &metadata, requests).await.map(plain) };
         stream::once(opened).try_flatten().boxed()
     }
 }
 
-/// A stream of answers from the cluster. Its status loses the headers of the connection. If the connection broke, the code
-/// makes clients open the stream again.
-fn plain(answers: Streaming<Bytes>) -> Answers {
+/// Converts the errors of a stream from the cluster. A status loses the metadata of the upstream connection. A broken connection becomes `Unavailable`, so that clients reopen the stream.
+fn plain(responses: Streaming<Bytes>) -> MessageStream {
     let convert = |status: Status| match std::error::Error::source(&status) {
         Some(cause) => Status::unavailable(format!("error reading from server: {cause}")),
         None => Status::new(status.code(), status.message()),
     };
-    answers.map_err(convert).boxed()
+    responses.map_err(convert).boxed()
 }
 
 /// The metadata with a client's credentials.

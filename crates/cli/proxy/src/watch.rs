@@ -13,14 +13,11 @@
 //! ```
 //!
 //! If a watcher starts in the past, or its client has not read for long, it may need a revision that the feed does not have.
-//! Then it gets a feed of its own from that revision on, and moves to the common one as soon as that has its next revision.
+//! Then it gets a feed of its own from that revision on, and moves to the common one as soon as that feed has the watcher's next revision.
 //! So memory is bounded, watchers do not wait for each other, and each gets every event once, since its position is a
 //! revision.
 //!
-//! A watcher without start revision starts after the newest revision in any answer of this proxy, once the cluster has
-//! confirmed that its client may read the keys. The client is told that the watcher exists only when the cluster has created the
-//! watch of its feed. If the cluster refuses that watch later, the streams of its readers end, so no watcher stays silent.
-//! A lost permission cancels only the watchers of that feed, as at a member.
+//! A watcher without a start revision starts after the newest revision in any response of this proxy, once the cluster has confirmed that its client may read the keys. The client gets the `created` response only when the cluster has created the watch of its feed. If the cluster refuses that watch later, the streams of its readers are closed, so no watcher stays silent. A lost permission cancels only the watchers of that feed, as at a member.
 //!
 //! | module | contents |
 //! |---|---|
@@ -29,7 +26,7 @@
 //! | `feed` | a watch of the cluster, with its latest events |
 //! | `feeds` | all feeds, and which watcher reads which |
 //! | `mailbox` | the watchers of a stream whose feeds may have new events |
-//! | `stream` | a client's stream: its requests, its watchers, and its answers |
+//! | `stream` | a client's stream: its requests, its watchers, and its responses |
 
 mod feed;
 mod feeds;
@@ -41,4 +38,4 @@ mod stream;
 mod tests;
 
 pub(crate) use feeds::Feeds;
-pub(crate) use stream::answers;
+pub(crate) use stream::responses;

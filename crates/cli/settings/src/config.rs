@@ -1,8 +1,6 @@
 //! The configuration of a member: flags, checked and typed.
 //!
-//! `load.rs` is the entry, and `reading.rs` reads the sources. `Config::new` checks the values (`checks.rs`),
-//! replaces those that stand for others (`settled.rs`), and hands each to the crate that declares a field of its name
-//! (`flags/read.rs`). Nothing here changes a file.
+//! `load.rs` is the entry point, and `reading.rs` reads the sources. `Config::new` checks the values (`checks.rs`), and replaces placeholders, such as 0 for a default, by the effective values (`effective.rs`). It then fills each struct field from the flag of the same name (`flags/read.rs`). Nothing here changes a file.
 
 mod backups;
 mod checks;
@@ -11,7 +9,7 @@ pub mod cluster;
 pub mod directories;
 mod discovery;
 pub(crate) mod gates;
-mod idle;
+mod no_effect;
 pub mod image;
 mod in_force;
 mod join;
@@ -22,7 +20,7 @@ mod reading;
 mod replica;
 pub mod secret;
 mod security;
-mod settled;
+mod effective;
 mod strays;
 #[cfg(test)]
 mod tests;
@@ -45,23 +43,22 @@ use security::Security;
 use url::Url;
 pub use yaml::value::spelled;
 
-/// The settings of a member. Each field has the name of its flag, or holds the settings of a crate. Those with a type of
-/// their own are left out (`skip`) and set by `Config::new`.
+/// The settings of a member. Each field has the name of its flag, or holds the settings of another crate. Fields with `#[serde(skip)]` are not read from a single flag, and are set by `Config::new` or `load.rs`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct Config {
     /// The settings of the member itself. `serve.rs` completes them.
     pub member: server::Config,
-    /// The settings of its ports.
+    /// The settings of the member's client ports.
     pub ports: web::Settings,
 
-    /// The listen URLs for peers. Each is a path or has a [`Url::socket_addr`].
+    /// The listen URLs for peers. Every listen URL is the path of a Unix socket, or has a [`Url::socket_addr`].
     pub listen_peer_urls: Vec<Url>,
-    /// The listen URLs for clients, likewise.
+    /// The listen URLs for clients.
     pub listen_client_urls: Vec<Url>,
-    /// The listen URLs for HTTP alone, likewise. If there are any, `listen_client_urls` serve gRPC alone.
+    /// The listen URLs that serve only HTTP. If there are any, `listen_client_urls` serve only gRPC.
     pub listen_client_http_urls: Vec<Url>,
-    /// More listen URLs for metrics and health, likewise.
+    /// Additional listen URLs for metrics and health checks.
     pub listen_metrics_urls: Vec<Url>,
     /// The URLs that peers connect to.
     #[serde(rename = "initial-advertise-peer-urls")]
@@ -81,24 +78,24 @@ pub struct Config {
     /// Where to find the members if `initial_cluster` does not name them.
     #[serde(skip)]
     pub discovery: Discovery,
-    /// `--join`, which replaces the flags above.
+    /// `--join`, which is an alternative to `initial_cluster` and `discovery`.
     #[serde(skip)]
     pub join: Join,
-    /// Whether `--auto-promote` is given. If not, a promoted replica has it.
+    /// Whether `--auto-promote` is given. If not, it is turned on for a promoted replica.
     #[serde(skip)]
     pub is_auto_promote_given: bool,
-    /// The same for `--auto-replace`.
+    /// Whether `--auto-replace` is given. If not, it is turned on for a promoted replica.
     #[serde(skip)]
     pub is_auto_replace_given: bool,
     /// The data directory has no member yet, neither Cairn's nor etcd's.
     #[serde(skip)]
     pub is_vacant: bool,
-    /// The file with the secret that members share. What it holds is in `member`.
+    /// The file with the cluster secret. The secret itself is in `member`.
     pub cluster_secret_file: Option<PathBuf>,
 
     /// Where the access log goes; empty if there is none.
     pub access_log: String,
-    /// What it has.
+    /// Which requests the access log records.
     pub access_log_level: server::AccessLevel,
 
     /// The type of authentication tokens, with its options. Some of these name files.
@@ -110,7 +107,7 @@ pub struct Config {
     pub log: logging::Options,
 }
 
-/// The source of the flags. A missing `advertise-client-urls` is an error on the command line alone.
+/// Where the flags came from. A few of etcd's rules depend on it: for example, a missing `advertise-client-urls` is an error only on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
     /// The command line and the environment.
@@ -172,7 +169,7 @@ impl Config {
         checks::urls(given)?;
         checks::timing(given)?;
         checks::advertised(given, source, &join)?;
-        let auto_compaction = settled::auto_compaction(given, notes)?;
+        let auto_compaction = effective::auto_compaction(given, notes)?;
         let security = Security::new(given, source)?;
         checks::ports(given)?;
 
@@ -180,13 +177,13 @@ impl Config {
         let (is_auto_promote_given, is_auto_replace_given) =
             (given.has("auto-promote"), given.has("auto-replace"));
         let may_detect = join.is_on() && !given.has("advertise-client-urls");
-        let given = settled::settle(given, source, system, &join, &discovery, notes)?;
+        let given = effective::effective_values(given, source, system, &join, &discovery, notes)?;
         checks::directories(&given)?;
         let gates = given.text("feature-gates");
         let config: Config = given.read()?;
         let backup = backups::new(&given, notes)?;
         let member = server::Config {
-            duties: server::DutySettings {
+            duties: server::ControllerSettings {
                 backups: backup.as_ref().map(server::Backups::flags),
                 auto_compaction,
                 initial_corrupt_check: gates::is_on(&gates, "InitialCorruptCheck"),
@@ -202,7 +199,7 @@ impl Config {
             features: gates::list(&gates),
             flags: in_force::of(&given, auto_compaction),
             extensive_metrics: given.text("metrics") == "extensive",
-            traces: settled::traces(&given)?,
+            traces: effective::traces(&given)?,
             backup,
             replica_of,
             ..config.member

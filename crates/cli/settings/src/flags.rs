@@ -5,7 +5,7 @@
 //!
 //! Most flags are [`Status::Active`]. Flags for parts of etcd that Cairn does not have are [`Status::Accepted`], so
 //! that scripts written for etcd also start Cairn. A few are [`Status::Gone`]: etcd's help still lists them, but etcd
-//! rejects them, and so does Cairn. No flag is accepted that promises something and does not do it.
+//! rejects them, and so does Cairn. A flag is never accepted if ignoring it would break a guarantee that it promises.
 //!
 //! **A new flag** is a row in the table, and a field of its name where it is used: in `server::Config`,
 //! `web::Settings`, or `Config` here (`read.rs`). Its variable, its key in the configuration file, `--help`, the man
@@ -32,26 +32,26 @@ pub use table::{FILE_ONLY, FLAGS, IGNORED};
 pub struct Flag {
     /// The name, without dashes.
     pub name: &'static str,
-    /// Its heading in `--help`.
+    /// The heading under which `--help` lists the flag.
     pub section: &'static str,
-    /// The kind of its value.
+    /// The kind of the flag's value.
     pub kind: Kind,
-    /// Its default, as written on the command line.
+    /// The default, as written on the command line.
     pub default: &'static str,
-    /// Whether it has an effect.
+    /// Whether the flag has an effect.
     pub status: Status,
-    /// Its description, in a sentence or two.
+    /// The description, in a sentence or two.
     pub help: &'static str,
 }
 
 /// Whether a flag has an effect.
 #[derive(Clone, Copy)]
 pub enum Status {
-    /// It does what its description says.
+    /// The flag does what its description states.
     Active,
-    /// It is accepted and has no effect, for this reason.
+    /// The flag is accepted, and has no effect for the given reason.
     Accepted(&'static str),
-    /// It is listed and rejected.
+    /// The flag is listed in the help and rejected, as in etcd.
     Gone,
 }
 
@@ -93,17 +93,17 @@ pub enum Kind {
 /// The value of a flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// Of [`Kind::Bool`].
+    /// The value of a [`Kind::Bool`].
     Bool(bool),
-    /// Of [`Kind::Text`], [`Kind::Choice`] and [`Kind::Gates`].
+    /// The value of a [`Kind::Text`], [`Kind::Choice`] or [`Kind::Gates`].
     Text(String),
-    /// Of the kinds of numbers.
+    /// The value of any numeric kind.
     Number(i128),
-    /// Of [`Kind::Duration`], in nanoseconds.
+    /// The value of a [`Kind::Duration`], in nanoseconds.
     Nanos(i64),
-    /// Of [`Kind::Urls`].
+    /// The value of a [`Kind::Urls`].
     Urls(Vec<Url>),
-    /// Of the kinds that hold several words.
+    /// The value of a kind that holds several words.
     Words(Vec<String>),
 }
 
@@ -169,11 +169,11 @@ impl Flag {
     /// Parses a value from the command line or the environment.
     ///
     /// # Errors
-    /// etcd's message. For a duration that etcd does not have, it also says what is valid.
+    /// etcd's message. For a duration flag that only Cairn has, the message also shows valid examples.
     pub fn parse(&self, text: &str) -> Result<Value, String> {
         let bytes = go_compat::size::of_flag(self.name, text).map(|bytes| bytes.to_string());
         self.kind.parse(bytes.as_deref().unwrap_or(text)).map_err(|message| match (self.kind, self.section) {
-            (Kind::Duration, table::CAIRNS) => format!("{message}: use a duration such as 30s, 1h30m or 48h"),
+            (Kind::Duration, table::NOT_IN_ETCD) => format!("{message}: use a duration such as 30s, 1h30m or 48h"),
             _ => message,
         })
     }
@@ -220,7 +220,7 @@ pub struct Given {
 impl Given {
     /// Sets a flag, or replaces its value.
     ///
-    /// As in etcd, an empty list of URLs counts as given but keeps the old URLs, and feature gates add up.
+    /// As in etcd, an empty list of URLs counts as given but keeps the old URLs, and repeated feature gates accumulate.
     pub fn set(&mut self, flag: &'static Flag, value: Value) {
         let value = match value {
             Value::Urls(urls) if urls.is_empty() => self.value(flag),
@@ -238,7 +238,7 @@ impl Given {
         self.lines.remove(name);
     }
 
-    /// Notes the line of the configuration file where a flag was given.
+    /// Records the line of the configuration file where a flag was given.
     pub fn set_line(&mut self, flag: &'static Flag, line: u64) {
         self.lines.insert(flag.name, line);
     }
@@ -279,7 +279,7 @@ impl Given {
         find(name).or_else(|| find_in_file(name)).unwrap_or_else(|| panic!("no flag --{name} in the table"))
     }
 
-    /// Replaces a value by the one that it stands for.
+    /// Overwrites a flag's value, without the merging rules of [`Given::set`].
     pub fn put(&mut self, name: &str, value: Value) {
         self.values.insert(Given::flag(name).name, value);
     }
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_given_its_default_is_not_unusual() {
+    fn a_flag_set_to_its_default_is_not_changed() {
         let mut given = Given::default();
         for flag in FLAGS {
             given.set(flag, flag.default_value());

@@ -1,11 +1,11 @@
-//! A setting that is refused.
+//! The error for settings that are refused.
 
 /// Why settings are refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Invalid {
     /// The flags that the message is about, with the most likely cause first. There are none if no flag is at fault.
     pub flags: Vec<&'static str>,
-    /// etcd's sentence, where etcd has one.
+    /// The message. It is etcd's, if etcd has one for the case.
     pub message: String,
 }
 
@@ -14,7 +14,7 @@ impl Invalid {
         Invalid { flags: flags.into(), message: message.into() }
     }
 
-    /// For `map_err`.
+    /// Returns a function for `map_err` that attributes an error to `flag`.
     pub(crate) fn of<E: ToString>(flag: &'static str) -> impl Fn(E) -> Invalid {
         move |error| Invalid::new([flag], error.to_string())
     }

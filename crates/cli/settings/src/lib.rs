@@ -1,11 +1,15 @@
-//! The settings of a member, read as etcd reads them. It starts nothing and prints nothing, so commands can check settings too.
+//! The settings of a member, read as etcd reads them. This crate starts nothing and prints nothing, so commands can use it to check settings too.
+//!
+//! The command line, the `ETCD_*` variables or a YAML file are first parsed into a [`flags::Given`], which has the flags that were set and the defaults of all others. Those values are then checked, and converted into a [`config::Config`]. Errors copy etcd's messages where etcd has one. Warnings are collected as [`note::Note`]s, and logged later.
+//!
+//! A *place* is a data directory together with its WAL directory. The same settings can mean different places for etcd, for a container image, or for an early release of Cairn. A start checks all of them, so that it never begins empty while its data are elsewhere.
 //!
 //! | module | what it does |
 //! |---|---|
 //! | `config` | checks flags and the configuration file, and turns them into a configuration; begin at `config/load.rs` |
 //! | `flags` | parses etcd's flags from the command line and the environment |
-//! | `invalid` | says which setting is refused, and why |
-//! | `line` | tells the program from its arguments |
+//! | `invalid` | reports which setting is refused, and why |
+//! | `line` | determines which program a command line calls |
 //! | `logging` | has the settings of the log |
 //! | `note` | holds messages until the log is started |
 

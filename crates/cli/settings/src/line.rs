@@ -1,17 +1,17 @@
-//! Which program a command line calls. Nothing else looks at the program's name.
+//! Determines which of the binary's programs a command line calls. No other code inspects the program's name.
 
 use std::path::Path;
 
 /// The programs in the binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Program {
-    /// The server and all commands. Any unknown name means this.
+    /// The server and all commands. Any unknown name selects this program.
     Cairn,
-    /// The same without etcdctl's commands.
+    /// The server and Cairn's own commands, without etcdctl's.
     Etcd,
-    /// Also with a suffix, as in `etcdctl-3.7`.
+    /// etcdctl. The name may have a suffix, as in `etcdctl-3.7`.
     Etcdctl,
-    /// Likewise.
+    /// etcdutl. The name may have a suffix.
     Etcdutl,
 }
 
@@ -36,15 +36,14 @@ impl Program {
 pub struct Line {
     /// The program.
     pub program: Program,
-    /// Its name or path, and then its arguments.
+    /// The program's name or path, and then its arguments.
     pub words: Vec<String>,
-    /// Releases up to 0.5.0 took the first argument for this program, as in `cairn --data-dir=/var/lib/etcd`, and dropped it.
+    /// Set if releases up to 0.5.0 mistook the first argument for this program's name and dropped it, as in `cairn --data-dir=/var/lib/etcd`.
     misread_as: Option<Program>,
 }
 
 impl Line {
-    /// An image has an entry point, so the first argument may name the program again: `IMAGE /usr/local/bin/etcd --name s1`.
-    /// That path need not exist, since it may be of another image. A flag or a directory names no program.
+    /// Parses a command line. A container image has an entry point, so the first argument may name the program again: `IMAGE /usr/local/bin/etcd --name s1`. That path need not exist, since it may come from another image. A flag or a directory never names a program.
     pub fn read(words: &[String], is_dir: impl Fn(&Path) -> bool) -> Line {
         let [called, named] = [0, 1].map(|at| words.get(at).and_then(|word| Program::named(word)));
         let named = called.filter(Program::is_server).and(named);
@@ -66,7 +65,7 @@ impl Line {
         self.words.get(1..).unwrap_or_default()
     }
 
-    /// The line as those releases read it, if that differs. It serves only to find a member that they have left elsewhere.
+    /// The line as releases up to 0.5.0 read it, if that differs. It is used only to find a member that they have created elsewhere.
     pub(crate) fn misread(&self) -> Option<Line> {
         Some(Line { program: self.misread_as?, words: self.arguments().to_vec(), misread_as: None })
     }

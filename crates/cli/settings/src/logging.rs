@@ -1,4 +1,4 @@
-//! The level, format and outputs of the log.
+//! The level, format and outputs of the server log.
 
 mod rules;
 
@@ -15,7 +15,7 @@ pub const JOURNAL: &str = "systemd/journal";
 pub struct Options {
     /// The lowest level that is written.
     pub level: Level,
-    /// The format of lines. None for JSON, or lines for people if they go to a terminal.
+    /// The format of lines. `None` selects the human-readable format on a terminal, and JSON otherwise.
     pub format: Option<Format>,
     /// The outputs: `stderr`, `stdout` and paths of files, or `systemd/journal` alone.
     pub outputs: Vec<String>,
@@ -30,9 +30,9 @@ pub enum Format {
     Json,
     /// Columns separated by tabs, with the fields as JSON in the last one.
     Console,
-    /// Short lines for people at a terminal.
-    People {
-        /// Whether it may have colours.
+    /// Short human-readable lines for a terminal.
+    HumanReadable {
+        /// Whether the lines may have colours.
         is_coloured: bool,
     },
 }

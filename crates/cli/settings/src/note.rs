@@ -1,5 +1,4 @@
-//! Log messages from before the log is started. The configuration decides where and how to log, and reading it
-//! already has messages.
+//! Log messages as values, which are written once the log is started. The configuration decides where and how to log, but reading the configuration already produces messages.
 
 use std::panic::Location;
 
@@ -55,7 +54,7 @@ impl Level {
 /// A log message.
 #[derive(Clone, Debug)]
 pub struct Note {
-    /// How much it matters.
+    /// The log level.
     pub level: Level,
     /// The text.
     pub message: String,
@@ -70,9 +69,9 @@ pub struct Note {
 /// A variable, or a key of the configuration file, that has no effect.
 #[derive(Clone, Debug)]
 pub struct Ignored {
-    /// Its name.
+    /// The name of the variable or key.
     pub setting: String,
-    /// Why; none if the name is unknown.
+    /// Why it has no effect; `None` if the name is unknown.
     pub reason: Option<&'static str>,
 }
 

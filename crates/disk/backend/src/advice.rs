@@ -6,8 +6,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
-/// Bytes that are read ahead at a time. If they are partly cached, the kernel reads the missing pages at the
-/// same time, so they must be few.
+/// The bytes that are read ahead in one call. If they are partly cached, the kernel reads all missing pages at once, so this must be small.
 const READ_BYTES: usize = 64 << 10;
 
 /// Bytes that are skipped together if they are cached already.
@@ -38,7 +37,7 @@ fn advise(file: &File, scattered: bool) {
 
 /// Reads a file sequentially into the page cache, before its pages are read in another order.
 pub(crate) fn read_ahead(file: File) -> io::Result<()> {
-    // The kernel would cache many pages as one. To change one of them later would then count as writing all.
+    // With its own read-ahead, the kernel would cache many pages as one folio. Changing one page later would then count as writing all.
     advise(&file, true);
     let mut buffer = vec![0; READ_BYTES];
     let (disk, length) = (Disk::of(&file), file.metadata()?.len());
@@ -48,7 +47,7 @@ pub(crate) fn read_ahead(file: File) -> io::Result<()> {
         match disk.read(READ_BYTES, || file.read_at(&mut buffer, offset)) {
             Ok(0) => return Ok(()),
             Ok(_) => {}
-            // The sector may be a free one. If it is not, the read that needs it reports the damage.
+            // The lost sector may hold no data. If it does, the read that needs it reports the damage.
             Err(error) if is_lost(&error) => return Ok(()),
             Err(error) => return Err(error),
         }

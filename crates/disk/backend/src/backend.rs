@@ -1,4 +1,4 @@
-//! The handle, its locks and their order.
+//! [`Backend`], the handle to the store, with its locks and their order.
 //!
 //! | lock | guards | held by |
 //! |---|---|---|
@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// For how long a commit gives way. On a disk with slow syncs, its steps would look like a disk that hangs.
+/// For how long a commit gives way to clients before it continues at full speed. On a disk with slow syncs, a longer commit would look like a disk that hangs.
 const COMMIT_PATIENCE: Duration = Duration::from_secs(1);
 
 /// A handle to the store, which clones share. Dropping the last one does not flush.
@@ -46,7 +46,7 @@ pub struct Backend {
 pub(crate) struct Shared {
     pub(crate) options: Options,
     pub(crate) path: Option<PathBuf>,
-    /// Takes the place of `path` for a medium that is no file.
+    /// Creates replacement media if the store is not a file, and so has no `path`.
     pub(crate) siblings: Option<Box<dyn crate::Siblings>>,
     /// The file that was opened, until its rows have been read. If it were kept, the space of a replaced file
     /// could not be freed.
@@ -65,11 +65,11 @@ pub(crate) struct Shared {
     pub(crate) buffered: Arc<AtomicUsize>,
     /// Bytes of the rows that were removed since removals last caused a flush.
     pub(crate) removed_bytes: AtomicUsize,
-    /// Live bytes that a flush will add.
-    pub(crate) promised: AtomicU64,
+    /// The live bytes of the buffered rows, which flushes will add to `live`.
+    pub(crate) buffered_live: AtomicU64,
     /// Live bytes in redb.
     pub(crate) live: AtomicU64,
-    /// How many of them compression saves.
+    /// The part of `live` that compression saves.
     pub(crate) saved: AtomicU64,
     /// File bytes per live byte after compression, as the bits of an `f64`.
     pub(crate) density: AtomicU64,
@@ -93,7 +93,7 @@ pub(crate) struct Writer {
     pub(crate) inode: Option<(u64, u64)>,
     pub(crate) database: Arc<Database>,
     pub(crate) medium: Medium,
-    /// How many of the bytes written to it are counted by cause.
+    /// The part of the medium's written bytes that is already counted by cause.
     pub(crate) counted: u64,
     pub(crate) live: Live,
     pub(crate) packing: Packing,
@@ -116,7 +116,7 @@ pub(crate) struct Touched {
 /// Wakes the flushing thread, and the writer that waits for buffer space.
 #[derive(Default)]
 pub(crate) struct FlushSignal {
-    asked: Mutex<bool>,
+    is_requested: Mutex<bool>,
     work: Condvar,
     room: Condvar,
 }
@@ -173,7 +173,7 @@ impl Backend {
             consistent: Mutex::new(consistent),
             buffered: Arc::default(),
             removed_bytes: AtomicUsize::new(0),
-            promised: AtomicU64::new(0),
+            buffered_live: AtomicU64::new(0),
             live: AtomicU64::new(live.bytes),
             saved: AtomicU64::new(live.saved),
             density: crate::copy::unknown_density(),
@@ -193,15 +193,15 @@ impl Backend {
     pub fn insert_row(&self, key: RowKey, row: Row) {
         let (memory, disk) = self.shared.queue.lock().insert(key, row);
         self.shared.buffered.fetch_add(memory, Ordering::Relaxed);
-        self.shared.promised.fetch_add(disk, Ordering::Relaxed);
+        self.shared.buffered_live.fetch_add(disk, Ordering::Relaxed);
     }
 
-    /// As [`Backend::insert_row`], for each row of a long deletion.
+    /// Like [`Backend::insert_row`], for all tombstones of a deletion of many keys.
     pub fn insert_tombstones(&self, rows: Arc<dyn Tombstones>) {
         let disk = (0..rows.count()).map(|at| row_bytes(rows.record_len(at))).sum();
         let (memory, disk) = self.shared.queue.lock().insert_packed(rows, disk);
         self.shared.buffered.fetch_add(memory, Ordering::Relaxed);
-        self.shared.promised.fetch_add(disk, Ordering::Relaxed);
+        self.shared.buffered_live.fetch_add(disk, Ordering::Relaxed);
     }
 
     /// Ends the open batch. A later flush writes its rows, these table changes and this index atomically.
@@ -210,7 +210,7 @@ impl Backend {
     /// # Panics
     /// If `index` is lower than that of the previous seal.
     pub fn seal(&self, seal: Seal) {
-        self.shared.clients.note_write();
+        self.shared.clients.record_write();
         {
             let mut queue = self.shared.queue.lock();
             let memory = queue.seal(seal, &mut self.shared.overlay.lock());
@@ -260,7 +260,7 @@ impl Backend {
     /// # Errors
     /// If the store has failed.
     pub fn wait_for_room(&self) -> Result<(), Error> {
-        let mut asked = self.shared.flush_signal.asked.lock();
+        let mut is_requested = self.shared.flush_signal.is_requested.lock();
         loop {
             self.shared.health.check()?;
             if self.has_room() {
@@ -269,9 +269,9 @@ impl Backend {
             if self.shared.queue.lock().is_drained() {
                 return Ok(());
             }
-            *asked = true;
+            *is_requested = true;
             self.shared.flush_signal.work.notify_all();
-            self.shared.flush_signal.room.wait(&mut asked);
+            self.shared.flush_signal.room.wait(&mut is_requested);
         }
     }
 
@@ -285,21 +285,21 @@ impl Backend {
     /// Waits until a flush is due or was requested, or `timeout` has passed.
     /// Returns whether there is anything to flush.
     pub fn wait_for_work(&self, timeout: Duration) -> bool {
-        let mut asked = self.shared.flush_signal.asked.lock();
-        if !*asked && !self.is_flush_due() {
-            self.shared.flush_signal.work.wait_for(&mut asked, timeout);
+        let mut is_requested = self.shared.flush_signal.is_requested.lock();
+        if !*is_requested && !self.is_flush_due() {
+            self.shared.flush_signal.work.wait_for(&mut is_requested, timeout);
         }
-        *asked = false;
+        *is_requested = false;
         !self.shared.queue.lock().is_empty()
     }
 
     /// Requests a flush: makes `wait_for_work` return.
     pub fn ask_for_flush(&self) {
-        *self.shared.flush_signal.asked.lock() = true;
+        *self.shared.flush_signal.is_requested.lock() = true;
         self.shared.flush_signal.work.notify_all();
     }
 
-    /// A way to wait until all clones of this handle, and all views, are dropped.
+    /// Returns a [`Closing`], which can wait until all clones of this handle, and all views, are dropped.
     pub fn closing(&self) -> Closing {
         self.shared.health.closing()
     }
@@ -340,7 +340,7 @@ impl Backend {
         }
     }
 
-    /// A number that identifies the commit for which a flush is waiting, if there is one. If it stays the same, the disk hangs.
+    /// A number that identifies the commit for which a flush is waiting, if there is one. If the number does not change over time, the disk hangs.
     pub fn commit_in_progress(&self) -> Option<u64> {
         Some(self.shared.commit_steps.load(Ordering::Relaxed)).filter(|steps| steps % 2 == 1)
     }
@@ -400,7 +400,7 @@ impl Backend {
             Flushed { rows, bytes, more: work.more, ..Flushed::at(&consistent) }
         };
         shared.publish_live(writer.live);
-        shared.promised.fetch_sub(work.disk, Ordering::Relaxed);
+        shared.buffered_live.fetch_sub(work.disk, Ordering::Relaxed);
         shared.buffered.fetch_sub(work.memory, Ordering::Relaxed);
         shared.queue.lock().finished();
         std::mem::forget(unfinished);
@@ -441,7 +441,7 @@ impl Backend {
     /// # Errors
     /// If the store has failed.
     pub fn view(&self) -> Result<View, Error> {
-        self.shared.clients.note_read();
+        self.shared.clients.record_read();
         self.shared.health.check()?;
         Ok(View::new(self.shared.snapshot(), self.shared.health.clone()))
     }
@@ -499,7 +499,7 @@ impl Backend {
         })
     }
 
-    /// What shows that the store is damaged; none if nothing has.
+    /// Describes the damage that was found in the store, if any.
     pub fn damage(&self) -> Option<String> {
         self.shared.health.damage()
     }
@@ -534,7 +534,7 @@ impl Backend {
     /// Bytes of live data with its overhead in pages, including buffered rows. A quota should count these,
     /// since space that a compaction has freed is not included.
     pub fn size_in_use(&self) -> u64 {
-        self.shared.live.load(Ordering::Relaxed) + self.shared.promised.load(Ordering::Relaxed)
+        self.shared.live.load(Ordering::Relaxed) + self.shared.buffered_live.load(Ordering::Relaxed)
     }
 
     /// Bytes written to the disk since the store was opened, with the name of their cause.
@@ -552,12 +552,12 @@ impl Backend {
         self.shared.clients.pace()
     }
 
-    /// Names the disk of the WAL, once. Until then, work gives way to writes on any disk.
+    /// Sets the disk of the WAL; later calls are ignored. Until then, background work assumes that every disk is the WAL's.
     pub fn set_wal_disk(&self, disk: Disk) {
         self.shared.clients.set_wal(disk);
     }
 
-    /// Lets the calling thread work at that pace until the result is dropped.
+    /// Makes the calling thread give way to the clients of this store until the result is dropped.
     pub fn give_way(&self) -> GivingWay {
         self.pace().enter()
     }
@@ -570,7 +570,7 @@ impl Backend {
 }
 
 impl Shared {
-    /// For a thread that holds `writer`: it stops giving way once another flush is due.
+    /// Limits how long a thread that holds `writer` gives way, since it blocks flushes. The thread runs at full speed after [`COMMIT_PATIENCE`], or once the buffer holds enough for two flushes.
     pub(crate) fn hurry_for_flushes(&self) -> GivingWay {
         let two_flushes = self.options.flush_bytes.saturating_mul(2);
         Pace::current().hurry_after(COMMIT_PATIENCE).hurry_at(&self.buffered, two_flushes).enter()
@@ -631,14 +631,14 @@ impl Flushed {
 impl FlushSignal {
     /// Wakes the writer that waits for buffer space.
     pub(crate) fn notify_writer(&self) {
-        drop(self.asked.lock());
+        drop(self.is_requested.lock());
         self.room.notify_all();
     }
 }
 
 impl Writer {
     /// Replaces the database. The old one is closed after its last reader.
-    pub(crate) fn take_over(
+    pub(crate) fn replace_database(
         &mut self,
         database: Arc<Database>,
         medium: Medium,
@@ -658,6 +658,7 @@ impl Writer {
         written - std::mem::replace(&mut self.counted, written)
     }
 
+    /// Frees the replaced generations and databases that no reader uses any more.
     fn release(&mut self) {
         self.retired.retain(|generation| Arc::strong_count(generation) > 1);
         self.closed.retain(|database| Arc::strong_count(database) > 1);
@@ -688,7 +689,7 @@ impl Drop for Unfinished<'_> {
             "a write to the database was interrupted before it was synced to disk".into(),
         ));
         let flush_signal = &self.0.shared.flush_signal;
-        drop(flush_signal.asked.lock());
+        drop(flush_signal.is_requested.lock());
         flush_signal.work.notify_all();
         flush_signal.room.notify_all();
     }

@@ -1,4 +1,6 @@
-//! Writes the body of a snapshot into an empty store. One thread reads and checks it, and another one commits.
+//! Writes the body of a snapshot into an empty store. The calling thread reads and checks the body, and a second thread commits it in chunks.
+//!
+//! A body consists of *pairs*: the keys and values of etcd's buckets. Its *position* is the index and term of its last applied entry.
 
 use crate::Options;
 use crate::compressed_row::{COMPRESSED_MARK, DICTIONARY_BUCKET, Verifier};
@@ -61,14 +63,14 @@ impl Drop for Committer {
     }
 }
 
-/// Collects the pairs of a body in chunks.
+/// Collects the pairs of a body in chunks, and sends each full chunk to the [`Committer`].
 pub(crate) struct Filling {
     options: Options,
     committer: Committer,
     chunk: Chunk,
     position: Position,
     verifier: Verifier,
-    /// The dictionaries that were passed on.
+    /// The numbers of the received dictionaries, which are held until all rows are written.
     held: Vec<u64>,
     /// The last row.
     newest: Option<RowKey>,
@@ -125,8 +127,7 @@ impl Filling {
         Ok(())
     }
 
-    /// Ends a body, whose position must be `at` if that is given. The last chunk has the position `to`, so an incomplete state
-    /// has none. Returns the key of the last row too.
+    /// Writes the last chunk and makes the store durable. The body's position must be `at`, if that is given. Only the last chunk stores the position `to`, so an incomplete store has none. Returns the live bytes and the key of the last row.
     pub(crate) fn finish(
         &mut self,
         (database, medium): (&Database, &Medium),
@@ -194,7 +195,7 @@ pub(crate) fn read_bolt(body: impl Read + Seek, sink: &mut dyn Sink) -> Result<(
     Ok(())
 }
 
-/// `None` for the bucket of the rows.
+/// The table for a bucket of etcd, or `None` for the bucket of the rows.
 fn table_of(bucket: &[u8]) -> Result<Option<Table>, Error> {
     if bucket == ROW_BUCKET.as_bytes() {
         return Ok(None);
@@ -211,7 +212,7 @@ struct Position {
 }
 
 impl Position {
-    /// Reads an entry of `meta`. Returns false if it is not about the position or the layout of its store.
+    /// Records an entry of the bucket `meta` if it describes the position or the storage version. Returns false for any other entry, which the caller then stores.
     fn take(&mut self, key: &[u8], value: &[u8]) -> Result<bool, Error> {
         let number = |name| match open::number(name, Some(value)) {
             Err(error) => Err(refused(error.to_string())),
@@ -226,8 +227,7 @@ impl Position {
         Ok(true)
     }
 
-    /// Checks that the body has the position in its metadata. Otherwise entries would be skipped or applied
-    /// twice. etcd before 3.5 stored no term.
+    /// Checks that the body is at the position `at`. Otherwise entries would be skipped or applied twice. etcd before 3.5 stored no term.
     fn check(&self, at: &Consistent) -> Result<(), Error> {
         let (index, term) = (self.index.unwrap_or(0), self.term.unwrap_or(at.term));
         if (index, term) == (at.index, at.term) {
@@ -267,7 +267,7 @@ fn refused(what: String) -> Error {
     Error::Body(what)
 }
 
-/// For a body that is read.
+/// A bbolt error can only come from reading a snapshot's body.
 impl From<bolt::Error> for Error {
     fn from(error: bolt::Error) -> Error {
         Error::Body(error.to_string())

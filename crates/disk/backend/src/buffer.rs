@@ -20,7 +20,7 @@ const ROW_OVERHEAD: usize = 128;
 /// Bytes of a large row that count as one row, so that large values do not make a large transaction.
 const BYTES_PER_ROW: u64 = 1024;
 
-/// The size of rows of `disk` bytes for limits given in rows.
+/// The weight of `rows` rows with `disk` bytes in total, for limits that are given in rows.
 fn weight(rows: usize, disk: u64) -> usize {
     rows.max((disk / BYTES_PER_ROW) as usize)
 }
@@ -32,12 +32,12 @@ pub(crate) type Batch = u64;
 struct BatchRow {
     batch: Batch,
     row: Row,
-    /// The packed tombstones of which `row` is the last, and which have no other entry.
+    /// For a deletion of many keys, all its tombstones. They share this one entry of the skip list, and `row` is the last of them.
     packed: Option<Arc<dyn Tombstones>>,
 }
 
 impl BatchRow {
-    /// The rows of the entry at `key`, from `start` on, which is not behind `key`.
+    /// The rows of the entry at `key`, from `start` on. `start` must not be greater than `key`.
     fn rows(&self, key: RowKey, start: Bound<RowKey>) -> impl Iterator<Item = (RowKey, Row)> + use<> {
         let single = self.packed.is_none().then(|| (key, self.row.clone()));
         single
@@ -195,7 +195,7 @@ pub(crate) struct Queue {
     taken_ops: u64,
     in_flight: bool,
     // The number of items ever added to the queue and taken from it.
-    handed: u64,
+    added: u64,
     taken: u64,
     last_index: u64,
 }
@@ -215,7 +215,7 @@ impl Queue {
             flushed: 0,
             taken_ops: 0,
             in_flight: false,
-            handed: 0,
+            added: 0,
             taken: 0,
             last_index: durable_index,
         }
@@ -229,7 +229,7 @@ impl Queue {
         self.count(1, memory, disk)
     }
 
-    /// The same for packed tombstones, which need `disk` bytes.
+    /// Adds the tombstones of one deletion, which need `disk` bytes, to the open batch. Returns their bytes in memory and on disk.
     pub(crate) fn insert_packed(&mut self, packed: Arc<dyn Tombstones>, disk: u64) -> (usize, u64) {
         let (rows, memory) = (packed.count(), packed.memory() + ROW_OVERHEAD);
         let (key, row) = packed.row(rows - 1);
@@ -257,7 +257,7 @@ impl Queue {
         self.last_index = seal.index;
         let ops = ops_memory(&seal.ops);
         overlay.add(&seal.ops);
-        self.handed += 1;
+        self.added += 1;
         self.items.push_back(Item::Sealed {
             batch: self.open,
             rows: std::mem::take(&mut self.open_rows),
@@ -291,7 +291,7 @@ impl Queue {
         if let Item::Ops(ops) = &item {
             overlay.add(ops);
         }
-        self.handed += 1;
+        self.added += 1;
         self.items.push_back(item);
     }
 
@@ -314,7 +314,7 @@ impl Queue {
 
     /// The number of items ever added to the queue, and of those taken from it.
     pub(crate) fn progress(&self) -> (u64, u64) {
-        (self.handed, self.taken)
+        (self.added, self.taken)
     }
 
     /// Marks the running flush as finished.
@@ -330,8 +330,8 @@ impl Queue {
             open: self.open + 1,
             flushed: self.open,
             taken_ops: overlay.stamp,
-            handed: self.handed,
-            taken: self.handed,
+            added: self.added,
+            taken: self.added,
             ..Queue::new(young, durable_index)
         };
     }

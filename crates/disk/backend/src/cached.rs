@@ -13,7 +13,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use platform::CachedFile;
 
-/// Where a read may look.
+/// The caches that a read may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caches {
     /// Only in the memory of the process. A miss in the page cache starts a read, which waits if the device's queue is full.
@@ -29,12 +29,12 @@ pub struct Miss;
 thread_local! {
     /// Set within `without_waiting`.
     static WANTED: Cell<Option<Caches>> = const { Cell::new(None) };
-    /// The same, but only while a view would catch a miss.
+    /// A copy of `WANTED` that is set only within [`catch`], so that no miss unwinds where nothing would catch it.
     static ALLOWED: Cell<Option<Caches>> = const { Cell::new(None) };
     static HAS_MISSED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// What the stack is unwound with.
+/// The panic payload that signals a miss.
 struct Unwinding;
 
 /// Restores a setting of this thread, also in a panic.
@@ -52,7 +52,7 @@ pub fn without_waiting<T>(caches: Caches, work: impl FnOnce() -> T) -> T {
     work()
 }
 
-/// The result of `read`.
+/// Runs `read` within [`without_waiting`], and returns its result.
 ///
 /// # Errors
 /// If one of its reads would have waited, even if `read` has ignored that.

@@ -1,23 +1,20 @@
 //! Checks every page that redb reads from its file, before redb sees it.
 //!
-//! A page is either one that this process wrote, or it was in the file when that was opened. For the first kind
-//! the checksum is taken when it is written. The second kind has a link with its checksum in its parent
-//! (`page.rs`). redb can only find a page through its parent, so the link has been read, and checked, before.
+//! A page was either written by this process, or was in the file when it was opened. For a written page, the checksum is recorded at the write. For an older page, its parent has a *link* with the checksum (`page.rs`). redb can only find a page through its parent, so that link has already been read and checked.
 //!
-//! So damage is an error for whatever meets it first: a start, a read, a flush or a copy. It never hides rows, and
-//! never gets a new, valid checksum by being copied. This needs no additional read, no change of the file's
-//! format, and eight bytes of memory per page.
+//! So whichever operation first reads a damaged page fails: a start, a read, a flush or a copy. Damage never hides rows, and never gets a new, valid checksum by being copied. This needs no additional read, no change of the file's format, and eight bytes of memory per page.
 
 use crate::page::{Damage, Header, Layout, Link, PAGE, Page};
 use parking_lot::RwLock;
 
 /// The checksums of the pages of one file.
 #[derive(Default)]
-pub(crate) struct Checksums(RwLock<Known>);
+pub(crate) struct Checksums(RwLock<KnownPages>);
 
 #[derive(Default)]
-struct Known {
-    /// By position in the file, in steps of [`PAGE`].
+/// What is known about the pages of the file.
+struct KnownPages {
+    /// The expected checksums, by position in the file in steps of [`PAGE`].
     pages: Vec<Expected>,
     /// The layouts of all tables, each once.
     layouts: Vec<Layout>,
@@ -40,13 +37,13 @@ enum Expected {
 const _: () = assert!(size_of::<Expected>() == 8);
 
 impl Checksums {
-    /// The catalog of Cairn's tables in the last commit.
+    /// The link to the catalog in the last commit. The catalog is redb's list of Cairn's tables.
     pub(crate) fn catalog(&self) -> Option<Link> {
         self.0.read().catalog
     }
 
     /// Records the checksums of whole pages that are written, or the catalog if this is the header.
-    pub(crate) fn note_write(&self, offset: u64, bytes: &[u8]) {
+    pub(crate) fn record_write(&self, offset: u64, bytes: &[u8]) {
         if offset == 0 && bytes.len() <= PAGE {
             self.0.write().catalog =
                 bytes.first_chunk().and_then(|header| Header::parse(header).ok()?.tables);
@@ -67,13 +64,13 @@ impl Checksums {
             let Some(header) = bytes.first_chunk() else { return Ok(()) };
             let Header { tables, system, .. } = Header::parse(header)?;
             self.0.write().catalog = tables;
-            self.note_links(tables.into_iter().chain(system));
+            self.record_links(tables.into_iter().chain(system));
             return Ok(());
         }
         let link = self.0.read().link(offset);
         if let Some(link) = link {
             let page = Page::check(link, bytes)?;
-            self.note_links(
+            self.record_links(
                 page.children().map(|(child, _)| child).chain(page.tables().map(|(_, root)| root)),
             );
             return Ok(());
@@ -89,7 +86,7 @@ impl Checksums {
         Ok(())
     }
 
-    fn note_links(&self, links: impl Iterator<Item = Link>) {
+    fn record_links(&self, links: impl Iterator<Item = Link>) {
         // Most pages are leaves, which need no exclusive lock.
         let mut known = None;
         for link in links {
@@ -98,7 +95,7 @@ impl Checksums {
     }
 }
 
-impl Known {
+impl KnownPages {
     fn at(&self, offset: u64) -> Expected {
         self.pages.get((offset / PAGE as u64) as usize).copied().unwrap_or(Expected::Nothing)
     }

@@ -1,8 +1,6 @@
 //! A compressed row in a snapshot of Cairn's own format (`pairs.rs`).
 //!
-//! It is sent as it is stored: the length of its zstd frame (u32), the frame, and the encoded row. The receiver
-//! decompresses it, so that damage is not copied. If it compresses too, it stores the same frame, and the sender's
-//! dictionaries with it.
+//! The row is sent as it is stored: the length of its zstd frame (u32), the frame, and the encoded row. The receiver decompresses it, so that damage is not copied. If the receiver uses compression too, it stores the same frame, and the sender's dictionaries with it.
 
 use crate::dictionaries::{MAX_DICTIONARIES, NO_DICTIONARY, decompress};
 use crate::error::Error;
@@ -19,7 +17,7 @@ pub(crate) const COMPRESSED_MARK: u8 = b'z';
 /// A received row whose value has the right checksum.
 pub(crate) struct CompressedRow {
     pub(crate) frame: Vec<u8>,
-    /// Both have the position of the frame in the sender's store.
+    /// The encoded row. Like `field`, it still has the position of the frame in the sender's store.
     pub(crate) encoded: Vec<u8>,
     pub(crate) field: Field,
     pub(crate) record_len: usize,
@@ -33,7 +31,7 @@ pub(crate) struct Verifier {
 }
 
 impl Verifier {
-    /// Returns the number of the dictionary.
+    /// Adds a received dictionary, and returns its number.
     pub(crate) fn add_dictionary(&mut self, key: &[u8], bytes: &[u8]) -> Result<u64, Error> {
         let invalid = || Error::Body("a compression dictionary is invalid".to_owned());
         let number = key.try_into().map(u64::from_be_bytes).map_err(|_| invalid())?;

@@ -19,7 +19,7 @@ const LEVEL: i32 = 1;
 /// The bytes of samples for each byte of a dictionary.
 const SAMPLES_PER_BYTE: usize = 32;
 
-/// The least number of samples for a dictionary. Longer values are truncated.
+/// The least number of samples for a dictionary. Long values are truncated, so that this many fit.
 const MIN_SAMPLES: usize = 64;
 
 /// What redb adds to a value that fills its pages.
@@ -33,7 +33,7 @@ pub(crate) struct Compressor {
     context: CCtx<'static>,
     /// The last compressed value.
     frame: Vec<u8>,
-    /// The newest dictionary, once it has been read. No commit follows one that has failed, so it is stored.
+    /// The newest dictionary, once it has been read. It is certain to be in the store, since no commit follows a failed one.
     newest: Option<Dictionary>,
     samples: Vec<Vec<u8>>,
     sampled_bytes: usize,
@@ -74,7 +74,7 @@ impl Compressor {
             return Ok(None);
         }
         let mut newest = self.newest.take().map_or_else(|| read_newest(transaction), Ok)?;
-        // By a hash, since writes of different kinds often alternate.
+        // Samples are chosen by a hash, not by a count, since writes of different kinds often alternate.
         if crc32c::crc32c(key).is_multiple_of(self.stride) {
             let sample = &value[..value.len().min(self.wanted_bytes / MIN_SAMPLES)];
             self.sampled_bytes += sample.len();
@@ -91,7 +91,7 @@ impl Compressor {
         Ok(is_clearly_less(length, value.len()).then_some((number, &self.frame[..])))
     }
 
-    /// Returns the length of the frame, or that of the value if zstd fails.
+    /// Compresses `value` into `self.frame`. Returns the length of the frame, or that of the value if zstd fails.
     fn fill_frame(&mut self, dictionary: &Dictionary, value: &[u8]) -> usize {
         self.frame.clear();
         self.frame.reserve(compress_bound(value.len()));
@@ -141,12 +141,12 @@ fn read_newest(transaction: &WriteTransaction) -> Result<Dictionary, Error> {
     Ok(Dictionary { number, prepared: Some(prepared) })
 }
 
+/// True if `new` is smaller than `old` by more than an eighth.
 fn is_clearly_less(new: usize, old: usize) -> bool {
     new < old - old / 8
 }
 
-/// Whether a value seems to be encrypted or compressed already, at a cost that does not depend on its length.
-/// Of 256 random bytes, 162 ± 5 differ from each other. Text has fewer than 100 different ones.
+/// Whether a value seems to be encrypted or compressed already, at a cost that does not depend on its length. 256 random bytes have 162 ± 5 distinct values, while text has fewer than 100.
 fn looks_random(value: &[u8]) -> bool {
     let mut is_seen = [false; 256];
     for byte in value.iter().step_by((value.len() / 256).max(1)).take(256) {

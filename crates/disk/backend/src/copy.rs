@@ -1,4 +1,4 @@
-//! Frees space by copying the live data to a new file, which then replaces the old one.
+//! Defragmentation: frees space by copying the live data to a new file, which then replaces the old one.
 //!
 //! redb truncates only free space at the end of its file, and compacts in place only without readers. So the
 //! store is copied in chunks while flushes continue, each from the newest commit, so that the old file can
@@ -8,6 +8,8 @@
 //! lost.
 //!
 //! The same copy converts a store of the previous format, and is then compared with the original.
+//!
+//! The *density* of a store is the number of file bytes per live byte.
 
 use crate::Backend;
 use crate::advice::read_ahead;
@@ -43,11 +45,10 @@ const ROUNDS: usize = 16;
 /// Minimum free space that justifies a copy.
 const MIN_FREE_BYTES: u64 = 4 << 20;
 
-/// The most live bytes of a copy that is compacted. For that redb reads all pages several times, which costs as
-/// much as the copy. It frees only a few pages, since the unused end of a file occupies no blocks anyway.
+/// redb compacts a copy only if it has at most this many live bytes. Compacting reads all pages several times, which costs as much as the copy. It frees only a few pages, since the unused end of a file occupies no blocks anyway.
 const MAX_TRUNCATED: u64 = 8 << 20;
 
-/// Free space that counts as none.
+/// Free space up to this size is ignored.
 const MIN_GAIN: u64 = 1 << 20;
 
 /// Minimum live bytes for a meaningful density; smaller stores consist mostly of redb's own pages.
@@ -71,11 +72,9 @@ impl StoreFile<'_> {
     /// end. Does nothing if the store is on a custom disk.
     ///
     /// # Errors
-    /// [`Error::Busy`] if another one is running or a received snapshot is being installed.
-    /// [`Error::Storage`] if the copy fails, for example because the disk is full; the old file then stays in
-    /// use. A failure to read the old file, or one after the rename, closes the store.
+    /// [`Error::Busy`] if another defragmentation is running or a received snapshot is being installed. [`Error::Storage`] if the copy fails, for example because the disk is full; the old file then stays in use. A failure to read the old file, or one after the rename, closes the store.
     pub fn defragment(&self) -> Result<(), Error> {
-        // Clients go on writing beside the copy.
+        // Clients keep writing during the copy, so it leaves a part of the free space for them.
         let free =
             self.0.shared.path.as_deref().map(open::parent_of).and_then(platform::free_bytes).unwrap_or(0);
         self.rewrite(Some((free / 5).clamp(SpaceGuard::RESERVE, 8 * SpaceGuard::RESERVE)), None)
@@ -88,7 +87,7 @@ impl StoreFile<'_> {
     pub fn is_of_earlier_format(&self) -> Result<bool, Error> {
         let durable = self.0.shared.durable();
         Ok(self.0.shared.path.is_some()
-            && self.0.shared.health.guard(|| open::is_taken_over(durable.transaction()))?)
+            && self.0.shared.health.guard(|| open::has_old_format_rows(durable.transaction()))?)
     }
 
     /// As [`defragment`](StoreFile::defragment). Both convert a store of the previous format, and then compare the
@@ -133,7 +132,7 @@ impl StoreFile<'_> {
         size.saturating_sub(self.needed_bytes()) > size / 50 + MIN_GAIN
     }
 
-    /// Whether the process that had the store before ended during a defragmentation.
+    /// Whether the previous process exited during a defragmentation of this store.
     pub fn was_defragmenting(&self) -> bool {
         self.0.shared.was_copying
     }
@@ -167,7 +166,7 @@ impl StoreFile<'_> {
         self.0.shared.durable().blocks.medium.is_scratch.store(true, Ordering::Relaxed);
     }
 
-    /// Makes all commits durable, and those that follow.
+    /// Ends [`StoreFile::make_scratch`]: syncs all commits so far, and makes later ones durable again.
     ///
     /// # Errors
     /// If the disk fails.
@@ -205,7 +204,7 @@ impl StoreFile<'_> {
         self.0.size_in_use().saturating_sub(self.saved_bytes())
     }
 
-    /// The same at their density, and the size of an empty file.
+    /// The expected file size without free space: the stored bytes times the density, plus the size of an empty file.
     fn needed_bytes(&self) -> u64 {
         (self.stored_bytes() as f64 * self.0.shared.density()) as u64 + EMPTY_FILE_BYTES
     }
@@ -238,9 +237,9 @@ impl StoreFile<'_> {
         let live = self.0.shared.live.load(Ordering::Relaxed);
         self.check_room_with(|dir| SpaceGuard::leaving(dir, reserve.unwrap_or(0)), live)?;
         self.read_ahead()?;
-        let source = self.start_noting()?;
-        // A conversion is always compared, so all of it is of one commit.
-        let original = open::is_taken_over(source.transaction())?.then_some(Arc::new(source));
+        let source = self.start_recording_changes()?;
+        // A conversion is compared with its original, so it must read everything from one commit.
+        let original = open::has_old_format_rows(source.transaction())?.then_some(Arc::new(source));
         let source = || original.clone().unwrap_or_else(|| self.0.shared.durable());
         let mut copy = Copy::create(temporary, self.0, reserve)?;
         let _counted = self.0.shared.disk.count(Cause::Defragment, copy.medium.written.clone());
@@ -293,7 +292,8 @@ impl StoreFile<'_> {
         Ok(old)
     }
 
-    fn start_noting(&self) -> Result<Durable, Error> {
+    /// Makes flushes record the keys that they change from now on, and returns the last commit.
+    fn start_recording_changes(&self) -> Result<Durable, Error> {
         let mut writer = self.0.shared.writer.lock();
         writer.touched = Some(Touched::default());
         Durable::of(&writer.database, &writer.medium)
@@ -313,7 +313,7 @@ impl StoreFile<'_> {
         assert_eq!(live.bytes, writer.live.bytes, "live bytes of the copy, and as counted by the store");
         let durable = Durable::of(&database, &medium)?;
         failpoints::hit("defragBeforeRename");
-        crate::second_name::replace(path, temporary)?;
+        crate::db_hard_link::replace(path, temporary)?;
         // After a crash the path may lead to either file, so the directory must be synced before anything is
         // written to the new one.
         self.0.shared.health.guard(|| open::sync_parent(path))?;
@@ -331,6 +331,7 @@ impl StoreFile<'_> {
     }
 }
 
+/// The new store that a defragmentation writes.
 struct Copy<'a> {
     of: &'a Backend,
     database: Arc<Database>,
@@ -438,7 +439,7 @@ impl<'a> Copy<'a> {
         let record = self.of.shared.health.guard(|| open::own(source.transaction(), LAST_REQUEST))?;
         let mut commit = Commit::begin(&self.database, self.live)?;
         if let Some(record) = record {
-            commit.note(LAST_REQUEST, &record)?;
+            commit.put_metadata(LAST_REQUEST, &record)?;
         }
         self.live = commit.finish()?;
         Ok(())
@@ -491,7 +492,7 @@ impl<'a> Copy<'a> {
 
 type Chunk = Vec<(RowKey, Row)>;
 
-/// Visits the rows up to the one that is the last now. `source` returns the commit for the next chunk.
+/// Visits the rows in chunks, up to the row that is last at the time of the call. `source` returns the commit from which the next chunk is read.
 fn for_each_chunk(
     of: &Backend,
     source: &dyn Fn() -> Arc<Durable>,
@@ -576,7 +577,7 @@ mod tests {
     /// A snapshot is installed while a store of the previous format is converted. An earlier conversion has
     /// left an incomplete copy.
     #[test]
-    fn a_copy_gives_up_for_the_state_that_takes_its_place() {
+    fn installing_a_snapshot_cancels_a_running_conversion() {
         let directory = tempfile::tempdir().unwrap();
         let open = |name: &str| {
             Backend::open(Storage::File(directory.path().join(name)), Options::default()).unwrap()
@@ -590,7 +591,7 @@ mod tests {
         {
             let mut writer = store.shared.writer.lock();
             let mut commit = Commit::begin(&writer.database, writer.live).unwrap();
-            commit.note(crate::tables::TAKEN_OVER, b"").unwrap();
+            commit.put_metadata(crate::tables::OLD_FORMAT_ROWS, b"").unwrap();
             writer.live = commit.finish().unwrap();
         }
         drop(store);

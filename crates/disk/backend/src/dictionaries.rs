@@ -23,7 +23,7 @@ const USES: TableDefinition<'static, u64, u64> = TableDefinition::new("dictionar
 /// The number in a row that was compressed before the first dictionary was trained.
 pub(crate) const NO_DICTIONARY: u64 = 0;
 
-/// Readers may hold all dictionaries in memory, so none is added to this many.
+/// The most dictionaries in a store, since readers may hold all of them in memory.
 pub(crate) const MAX_DICTIONARIES: u64 = 32;
 
 /// Opens the dictionaries for writing, and marks the store as compressed.
@@ -53,7 +53,7 @@ impl Uses {
             uses.insert(number, rows).map_err(failed)?;
         }
         let mut unused = Vec::new();
-        // The last one is the newest.
+        // The last dictionary is the newest, which stays even without rows.
         for entry in uses.iter().map_err(failed)?.rev().skip(1) {
             let (number, rows) = entry.map_err(failed)?;
             if rows.value() == 0 {

@@ -1,11 +1,8 @@
 //! Reads long values directly from the file, without redb and its cache.
 //!
-//! redb reads each block with a call of its own, checks its page, and evicts another page for it. Here the branch pages of the
-//! table `values` tell where the blocks are, and neighbouring blocks are read together. The read transaction of the same commit
-//! keeps all these pages from being reused.
+//! redb reads each block of values (`values.rs`) with a separate call, checks its page, and evicts another page for it. This module instead finds the blocks through the branch pages of the table `values`, and reads neighbouring blocks together. The read transaction of the same commit keeps all these pages from being reused.
 //!
-//! The bytes are not verified: the caller compares the value with the checksum in its row. If that or anything here fails, it
-//! reads the value through redb, which names the damage.
+//! The bytes are not verified here: the caller compares the value with the checksum in its row. If that comparison or the direct read fails, the caller reads the value through redb, which reports the damage.
 
 use crate::medium::Medium;
 use crate::page::{Link, PAGE, Page};
@@ -19,10 +16,10 @@ use std::sync::OnceLock;
 const MAX_AHEAD: u64 = 48 << 10;
 const MAX_BLOCKS: u64 = 16;
 
-/// The pages above the blocks of one file. Each describes about a megabyte.
+/// A cache of the branch pages of the table `values` in one file. Each page locates about a megabyte of blocks.
 #[derive(Debug)]
 pub(crate) struct Branches {
-    /// By their offsets, each with its checksum.
+    /// The pages by their offsets, each with its checksum.
     pages: RwLock<BTreeMap<u64, (u32, Vec<u8>)>>,
     capacity: usize,
 }
@@ -41,7 +38,7 @@ pub(crate) struct Blocks {
 }
 
 impl Blocks {
-    /// Those of the last commit.
+    /// The blocks of the medium's last commit.
     pub(crate) fn of(medium: &Medium) -> Blocks {
         Blocks { medium: medium.clone(), catalog: medium.catalog(), root: OnceLock::new() }
     }
@@ -62,12 +59,12 @@ impl Blocks {
         found
     }
 
-    /// The offset of a block's page, and the number of blocks that lie there in a row, up to `most`.
+    /// The file offset of a block's page, and the number of consecutive blocks that are stored contiguously from there, up to `most`.
     fn locate(&self, block: u64, most: u64) -> Option<(u64, u64)> {
         // The few tables of a store fit into one page.
         let root_in =
             |page: &Page<'_>| Some(page.tables().find(|(name, _)| *name == VALUES.name().as_bytes())?.1);
-        // No other thread waits while this one reads the catalog.
+        // The catalog is read outside `get_or_init`, so that no other thread waits for that read.
         let root = self.root.get().copied().unwrap_or_else(|| self.with_page(self.catalog?, root_in));
         let mut link = (*self.root.get_or_init(|| root))?;
         let mut count = 1;
@@ -86,7 +83,7 @@ impl Blocks {
     }
 }
 
-/// The position of a byte of the stream if the pages of all blocks lay in a row.
+/// Converts a position in the stream of values to the position that it would have if the pages of all blocks, with their headers, were contiguous.
 fn paged(position: u64) -> u64 {
     position + (position / BLOCK as u64 + 1) * (BLOCK_PAGE - BLOCK) as u64
 }
@@ -97,7 +94,7 @@ pub(crate) struct DirectReader {
     buffer: Vec<u8>,
     /// The [`paged`] positions that the buffer has.
     buffered: std::ops::Range<u64>,
-    /// The part of the stream that was read in order.
+    /// The part of the stream that was read sequentially. The read-ahead grows with its length.
     streak: std::ops::Range<u64>,
     /// The number of spans that follow the next one, if that is known.
     pub(crate) upcoming: Option<usize>,

@@ -58,7 +58,7 @@ impl Error {
         matches!(self, Error::Storage(what) if what.contains("No space left on device"))
     }
 
-    /// For a place that is known to have held a store: a file without any known format is damage there.
+    /// Use this where the file is known to have been a store: it turns the error for an unknown format into one for damage.
     #[must_use]
     pub fn for_known_store(self) -> Error {
         match self {

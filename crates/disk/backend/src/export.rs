@@ -1,4 +1,4 @@
-//! Exports a consistent state as etcd's backend file, or as its pairs.
+//! Exports a consistent state as etcd's backend file, or in Cairn's own snapshot format (`pairs.rs`).
 //!
 //! The state is a redb read transaction: rows, tables, consistent index, term and configuration of one
 //! commit. It is written to the sink in one pass, with bounded memory and without a lock. Pages that flushes
@@ -25,7 +25,7 @@ pub(crate) const ROW_BUCKET: &str = "key";
 /// The byte that etcd appends to the revision of a deletion.
 pub(crate) const TOMBSTONE_MARK: u8 = b't';
 
-/// A consistent state of the store to be written out. Drop it soon.
+/// A consistent state of the store to be written out. Drop it soon, since the file grows while it exists.
 pub struct Export {
     durable: Arc<Durable>,
     consistent: Consistent,
@@ -54,7 +54,7 @@ impl Backend {
         Ok(Export { durable, consistent, live, amendments: Vec::new(), health: self.shared.health.clone() })
     }
 
-    /// Notes that a receiver has accepted a snapshot of this store: see [`Export::write_pairs`].
+    /// Records that a receiver has accepted a snapshot of this store: see [`Export::write_pairs`].
     pub fn confirm_snapshot(&self) {
         self.shared.health.has_unconfirmed_snapshot.store(false, Ordering::Relaxed);
     }
@@ -148,8 +148,7 @@ impl Export {
 
     /// Writes the state for [`Backend::receive_pairs`], to a sink that should be buffered.
     ///
-    /// Compressed values are left to the receiver to verify. One that refuses them asks again, so after a snapshot
-    /// that was not [confirmed](Backend::confirm_snapshot) they are verified here too, for [`Backend::damage`].
+    /// Compressed values are normally verified only by the receiver. A receiver that finds damage requests another snapshot. So if the previous snapshot was not [confirmed](Backend::confirm_snapshot), the values are verified here too, and [`Backend::damage`] reports the result.
     ///
     /// # Errors
     /// As those of [`Export::write_to`].
@@ -267,7 +266,7 @@ impl Export {
 
 /// Receives the pairs of a state, in the order of their buckets and keys.
 pub(crate) trait Sink {
-    /// Whether it takes dictionaries and compressed rows.
+    /// Whether the sink accepts dictionaries and compressed rows.
     fn accepts_compressed(&self) -> bool {
         true
     }
@@ -294,13 +293,14 @@ impl<F: Write> Sink for bolt::Writer<F> {
     }
 }
 
-/// What of the rows is written.
+/// How much of each row is read for an export.
 #[derive(Clone, Copy)]
 enum Records {
+    /// The whole record.
     Whole,
-    /// The same, and values that stay compressed are checked as all others are.
+    /// The whole record, and values that stay compressed are also decompressed to check them.
     Verified,
-    /// Bytes of the right number, for the layout.
+    /// Only the length, to measure the layout. The sink gets filler bytes.
     Lengths,
 }
 

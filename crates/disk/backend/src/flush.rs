@@ -1,9 +1,6 @@
 //! Writes the buffer to redb.
 //!
-//! A flush is one redb transaction with the rows and table changes of complete batches, removals, the
-//! consistent index, term and configuration of the last batch, and the count of live bytes. Beside it only a
-//! new store, a defragmentation's copy, an install and moved values are committed, so the index and its
-//! effects always become durable together.
+//! A flush is one redb transaction with the rows and table changes of complete batches, removals, the consistent index, term and configuration of the last batch, and the count of live bytes. The only other commits create a store, write a defragmentation's copy, install a snapshot or move values. So the index and its effects always become durable together.
 
 use crate::buffer::{Generation, Work, main_of};
 use crate::compressed_row::CompressedRow;
@@ -28,9 +25,9 @@ const ROW_WORK: usize = 512;
 /// The count of live bytes, updated with every change and stored in the same commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Live {
-    /// As without compression.
+    /// The live bytes, counted without compression.
     pub(crate) bytes: u64,
-    /// How many of them compression saves.
+    /// The part of `bytes` that compression saves.
     pub(crate) saved: u64,
 }
 
@@ -62,7 +59,7 @@ impl Packing {
 /// A row to be written.
 pub(crate) enum NewRow {
     Plain(Row),
-    /// Its dictionary is [held](Commit::hold_dictionary).
+    /// A compressed row from a snapshot. Its dictionary must be [held](Commit::hold_dictionary).
     Compressed(CompressedRow),
 }
 
@@ -135,7 +132,7 @@ pub(crate) struct Commit {
     pub(crate) live: Live,
     pub(crate) rows: usize,
     pub(crate) bytes: usize,
-    /// Values of rows that are gone.
+    /// The long values of the rows that this commit removes or replaces.
     dead: Vec<Field>,
     uses: Uses,
 }
@@ -149,9 +146,7 @@ impl Commit {
         Ok(commit)
     }
 
-    /// As [`Commit::begin`] for a new store that is not complete, which a crash discards. Such a commit costs
-    /// one sync instead of two, and the allocator's state, which grows with the file, is not written. The last
-    /// commit must be another one.
+    /// Like [`Commit::begin`], for a draft: a new store that is not complete, and that a crash discards. Such a commit costs one sync instead of two, and the allocator's state, which grows with the file, is not written. The draft's last commit must use [`Commit::begin`].
     pub(crate) fn begin_draft(database: &Database, live: Live) -> Result<Commit, Error> {
         let mut transaction = database.begin_write().map_err(failed)?;
         transaction.set_durability(Durability::Immediate).map_err(failed)?;
@@ -221,8 +216,7 @@ impl Commit {
         self.uses.change(number, -1);
     }
 
-    /// Removes rows. Those that are close together go in one pass over their pages, which takes a fraction of
-    /// the time of a search for each.
+    /// Removes rows. Rows that are close together are removed in one pass over their pages, which is several times faster than a search for each.
     pub(crate) fn remove_rows(&mut self, keys: &[RowKey]) -> Result<(), Error> {
         let mut table = self.transaction.open_table(ROWS).map_err(failed)?;
         for run in keys.chunk_by(is_close) {
@@ -276,11 +270,11 @@ impl Commit {
             self.transaction.open_table(table.definition()).map_err(failed)?;
         }
         let (key, value) = crate::tables::FORMAT;
-        self.note(key, value)
+        self.put_metadata(key, value)
     }
 
     /// Writes metadata of the store itself.
-    pub(crate) fn note(&mut self, key: &str, value: &[u8]) -> Result<(), Error> {
+    pub(crate) fn put_metadata(&mut self, key: &str, value: &[u8]) -> Result<(), Error> {
         let mut own = self.transaction.open_table(OWN).map_err(failed)?;
         own.insert(key, value).map_err(failed)?;
         Ok(())
@@ -311,13 +305,13 @@ impl Commit {
     }
 }
 
-/// Whether the next row to remove follows after so few others that passing them takes less than a search.
+/// Whether `next` follows `key` so closely that scanning the rows between them is faster than a search.
 pub(crate) fn is_close(key: &RowKey, next: &RowKey) -> bool {
     const CLOSE: u64 = 32;
     key < next && main_of(next) - main_of(key) <= CLOSE
 }
 
-/// The record with another last byte.
+/// Flips a bit in the record's last byte, for a planted bug.
 fn garbled(record: &Bytes) -> Bytes {
     let mut record = record.to_vec();
     if let Some(last) = record.last_mut() {
@@ -345,7 +339,7 @@ pub(crate) fn write(
         failpoints::hit("commitBeforePreCommitHook");
         let position: Vec<TableOp> = position(consistent).collect();
         commit.change_tables(&position)?;
-        commit.note(LAST_REQUEST, &log_position::encode(consistent.index, work.last_request))?;
+        commit.put_metadata(LAST_REQUEST, &log_position::encode(consistent.index, work.last_request))?;
         failpoints::hit("commitAfterPreCommitHook");
     }
     commit.remove_rows(&work.removals)?;

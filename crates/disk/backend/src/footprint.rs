@@ -1,4 +1,4 @@
-//! The size of a copy of a store. Estimates are for warnings and schedules; only a lower bound refuses a copy.
+//! Estimates the disk space that a copy of a store needs. Estimates are only used for warnings and schedules. A copy is refused only if even the lower bound does not fit.
 
 use crate::error::{Error, io_failed};
 use crate::scrub::read_entry;
@@ -10,7 +10,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-/// The room for a store of so many live bytes, with pages that are not full and the writes that arrive meanwhile.
+/// The disk space for a store with this many live bytes, allowing for pages that are not full and for the writes that arrive meanwhile.
 pub fn with_slack(bytes: u64) -> u64 {
     bytes.saturating_add(bytes / 4)
 }
@@ -49,14 +49,14 @@ impl StoreFile<'_> {
 /// The size of the live data of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Footprint {
-    /// Their bytes without compression.
+    /// The live bytes, counted without compression.
     pub live: u64,
     /// The bytes that compression saves.
     pub saved: u64,
 }
 
 impl Footprint {
-    /// Reads it from a file that may be in use or damaged elsewhere. `None` if that fails, or the file is no store.
+    /// Reads the footprint from a file that may be in use, or damaged elsewhere. `None` if that fails, or if the file is not a store.
     pub fn read(path: &Path) -> Option<Footprint> {
         let file = path.is_file().then(|| File::open(path))?.ok()?;
         let read = |name: &str| {

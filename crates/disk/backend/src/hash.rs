@@ -6,12 +6,12 @@ use crate::view::{Durable, RowReader};
 use crate::{Backend, crc};
 use redb::ReadableTable;
 
-/// How a hash treats values that are stored apart from their rows. The result is the same.
+/// How a hash treats values that are stored apart from their rows. Both ways give the same hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LongValues {
-    /// It reads them, and fails if one is damaged.
+    /// The values are read, and the hash fails if one is damaged.
     Read,
-    /// It uses their checksums, which are in the rows.
+    /// The values are not read: the hash uses their checksums, which are in the rows.
     Unread,
 }
 

@@ -15,22 +15,22 @@ use std::time::Duration;
 
 #[derive(Default)]
 pub(crate) struct Health {
-    /// The store's file, which reports of damage name.
+    /// The store's file, for the messages that report damage.
     path: Option<PathBuf>,
     failure: OnceLock<Error>,
-    /// The first damage. After it redb fails all calls, so another thread may record its failure first.
+    /// The first damage. It is kept apart from `failure`, because redb fails all calls after damage, and another thread may record such a secondary failure first.
     damage: OnceLock<Error>,
     /// Damage in a value that no client has needed, which leaves the store open.
     cold_damage: OnceLock<Error>,
     /// Whether compressed values were sent that neither side is known to have verified.
     pub(crate) has_unconfirmed_snapshot: AtomicBool,
-    /// redb panics at damage that an earlier release has copied into a page with a valid checksum.
+    /// Set if a call has panicked. redb panics on damage that an earlier release has copied into a page with a valid checksum.
     has_panicked: AtomicBool,
     /// Dropped with the last user of the database, which ends the wait of each [`Closing`].
     closers: Mutex<Vec<Sender<Infallible>>>,
 }
 
-/// Waits for the last handle of a store to be dropped, without being one.
+/// Waits for the last handle of a store to be dropped, without keeping the store open itself.
 pub struct Closing(Receiver<Infallible>);
 
 impl Closing {
@@ -66,7 +66,7 @@ impl Health {
         }
     }
 
-    /// As [`Health::fail`], but damage is only reported.
+    /// Like [`Health::fail`], except that damage is only recorded, and leaves the store open.
     pub(crate) fn report(&self, error: Error) -> Error {
         match error {
             Error::Corrupt(_) => self.cold_damage.get_or_init(|| self.in_file(error)).clone(),
@@ -87,11 +87,11 @@ impl Health {
     /// Makes one call to the disk, unless one failed before, and records a failure.
     pub(crate) fn guard<T>(&self, call: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
         self.check()?;
-        let _note = NotePanic(&self.has_panicked);
+        let _note = RecordPanic(&self.has_panicked);
         call().map_err(|error| self.fail(error))
     }
 
-    /// As [`Health::guard`], for a read that need not wait for the disk (`cached.rs`).
+    /// Like [`Health::guard`], for a read that may fail with [`Error::Uncached`] (`cached.rs`). Such a miss is not a failure of the store.
     pub(crate) fn guard_read<T>(&self, read: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
         self.guard(|| match cached::catch(read) {
             Ok(result) => result.map(Ok),
@@ -101,7 +101,7 @@ impl Health {
         })?
     }
 
-    /// What shows that the store is damaged, if anything has.
+    /// Describes the damage that was found in the store, if any.
     pub(crate) fn damage(&self) -> Option<String> {
         match self.damage.get().or(self.cold_damage.get()) {
             Some(damage) => Some(damage.to_string()),
@@ -113,9 +113,10 @@ impl Health {
     }
 }
 
-struct NotePanic<'a>(&'a AtomicBool);
+/// Sets its flag if it is dropped during a panic.
+struct RecordPanic<'a>(&'a AtomicBool);
 
-impl Drop for NotePanic<'_> {
+impl Drop for RecordPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.store(true, Ordering::Relaxed);

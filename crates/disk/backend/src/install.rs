@@ -74,6 +74,7 @@ impl std::fmt::Debug for Target<'_> {
     }
 }
 
+/// How a new state replaces the old one on disk.
 enum Switch<'a> {
     Rename { from: PathBuf, to: PathBuf, number: usize },
     Call(Box<dyn FnOnce() -> io::Result<()> + Send + 'a>),
@@ -91,7 +92,7 @@ pub struct Receiving<'a> {
 
 /// A complete, durable state that is not installed yet. Dropping it deletes it, unless it is kept.
 pub struct Incoming<'a> {
-    new: New,
+    new: NewState,
     switch: Switch<'a>,
     temporary: Temporary,
 }
@@ -103,11 +104,11 @@ pub struct Installed<'a> {
     // Excludes defragmentations and other installs.
     _copying: MutexGuard<'a, ()>,
     writer: MutexGuard<'a, Writer>,
-    new: Option<New>,
+    new: Option<NewState>,
 }
 
 /// An open state with its metadata.
-struct New {
+struct NewState {
     database: Arc<Database>,
     medium: Medium,
     durable: Arc<Durable>,
@@ -163,8 +164,7 @@ impl Backend {
         new.finish(Some(at))
     }
 
-    /// As [`Backend::receive`] with a body of any position. The new state has none, for the beginning of
-    /// another log.
+    /// Like [`Backend::receive`], for a body at any log position. The new state has no position, since it begins another log.
     ///
     /// # Errors
     /// As those of [`Backend::receive`].
@@ -175,7 +175,7 @@ impl Backend {
         new.finish(None)
     }
 
-    /// As [`Backend::receive_anew`] without a copy, for a closed store at `index` on the same file system. Its file is used up.
+    /// Like [`Backend::receive_anew`], but takes an existing store instead of copying a body. That store must be closed, at `index`, and on the same file system. Its file is renamed or deleted.
     ///
     /// # Errors
     /// [`Error::Corrupt`] if that store is damaged or at another index, [`Error::Storage`] if the disk fails.
@@ -186,14 +186,14 @@ impl Backend {
             .clone()
             .ok_or_else(|| Error::Storage("the database is not stored in a file".into()))?;
         let new =
-            New { at: Consistent::default(), ..New::open(file, index, self.shared.options.cache_bytes)? };
+            NewState { at: Consistent::default(), ..NewState::open(file, index, self.shared.options.cache_bytes)? };
         let switch = Switch::Rename { from: file.to_owned(), to, number: 0 };
         let mut incoming = Incoming { new, switch, temporary: Temporary(Some(file.to_owned())) };
         incoming.amend(&Vec::from_iter(position(&Consistent::default())))?;
         Ok(incoming)
     }
 
-    /// The length of a bbolt file includes its free pages. So if that does not fit, its rows are counted.
+    /// Checks the disk space for a bbolt body. The body's length includes free pages, so if that length does not fit, the rows are counted instead.
     fn check_room_for_bolt(&self, mut body: impl Read + Seek) -> Result<(), Error> {
         self.file().check_room(body.seek(io::SeekFrom::End(0)).unwrap_or(0)).or_else(|_| {
             let mut rows = RowBytes(0);
@@ -241,7 +241,7 @@ impl Backend {
     pub fn find_kept(&self, index: u64) -> Result<Option<Incoming<'static>>, Error> {
         let Some(to) = self.shared.path.clone() else { return Ok(None) };
         let Some(from) = open::siblings(&to, &[&kept_suffix(index)])?.pop() else { return Ok(None) };
-        let new = New::open(&from, index, self.shared.options.cache_bytes);
+        let new = NewState::open(&from, index, self.shared.options.cache_bytes);
         let new = new.map_err(|error| error.for_known_store().in_file(&from))?;
         Ok(Some(Incoming { new, switch: Switch::Rename { from, to, number: 0 }, temporary: Temporary(None) }))
     }
@@ -270,7 +270,7 @@ impl Backend {
         let mut writer = writer.lock();
         health.guard(|| match switch {
             Switch::Rename { from, to, .. } => {
-                crate::second_name::replace(&to, &from)?;
+                crate::db_hard_link::replace(&to, &from)?;
                 open::sync_parent(&to)
             }
             Switch::Call(install) => install().map_err(|error| {
@@ -292,7 +292,7 @@ impl<'a> Receiving<'a> {
         self.filling.put(bucket, key, value)
     }
 
-    /// Makes it durable as the state at `expected`, or as one without a position.
+    /// Makes the new state durable, at the position `expected` or without a position.
     ///
     /// # Errors
     /// As those of [`Backend::receive`].
@@ -306,7 +306,7 @@ impl<'a> Receiving<'a> {
         *medium.space.lock() = None;
         let durable = Arc::new(Durable::of(&database, &medium)?);
         backend.shared.disk.add(Cause::Snapshot, medium.written.load(Ordering::Relaxed));
-        Ok(Incoming { new: New { database, medium, durable, live, at, newest }, switch, temporary })
+        Ok(Incoming { new: NewState { database, medium, durable, live, at, newest }, switch, temporary })
     }
 }
 
@@ -314,8 +314,8 @@ fn kept_suffix(index: u64) -> String {
     format!("{KEPT}-{index:016x}-")
 }
 
-impl New {
-    fn open(path: &Path, index: u64, cache: usize) -> Result<New, Error> {
+impl NewState {
+    fn open(path: &Path, index: u64, cache: usize) -> Result<NewState, Error> {
         let Opened { database, medium, .. } = open::open_file(path, cache)?;
         let (at, live) = open::read_position(&database)?;
         if at.index != index {
@@ -327,16 +327,15 @@ impl New {
         let database = Arc::new(database);
         let durable = Arc::new(Durable::of(&database, &medium)?);
         let newest = durable.rows.last().map_err(failed)?.map(|(key, _)| *key.value());
-        Ok(New { database, medium, durable, live, at, newest })
+        Ok(NewState { database, medium, durable, live, at, newest })
     }
 }
 
 impl Incoming<'_> {
-    /// Keeps its file, even across a crash, until it is installed or [`Backend::remove_kept`] is called. A custom
-    /// medium is its owner's matter.
+    /// Keeps the state's file, even across a crash, until it is installed or [`Backend::remove_kept`] is called. Does nothing for a custom medium, which its owner must keep.
     ///
     /// # Errors
-    /// If the disk fails. It is not kept then.
+    /// If the disk fails. The file is not kept then.
     pub fn keep(&mut self) -> Result<(), Error> {
         let Switch::Rename { from, to, number } = &mut self.switch else { return Ok(()) };
         // Two leaders may send the same index, and neither state may replace the other's file.
@@ -406,7 +405,7 @@ impl Incoming<'_> {
 impl Installed<'_> {
     /// Shows the new state to all handles on the store, and drops the write buffer of the old one.
     pub fn publish(mut self) {
-        let Some(New { database, medium, durable, live, at, .. }) = self.new.take() else { return };
+        let Some(NewState { database, medium, durable, live, at, .. }) = self.new.take() else { return };
         let shared = &*self.backend.shared;
         let young = Arc::new(Generation::new());
         let old = {
@@ -414,13 +413,13 @@ impl Installed<'_> {
             let mut overlay = shared.overlay.lock();
             queue.reset(young.clone(), at.index, &mut overlay);
             shared.buffered.store(0, Ordering::Relaxed);
-            shared.promised.store(0, Ordering::Relaxed);
+            shared.buffered_live.store(0, Ordering::Relaxed);
             shared.publish_live(live);
             *shared.consistent.lock() = at;
             let snapshot = Arc::new(Snapshot { generations: vec![young], durable });
             std::mem::replace(&mut *shared.snapshot.write(), snapshot)
         };
-        self.writer.take_over(database, medium, live, old.generations.iter().cloned());
+        self.writer.replace_database(database, medium, live, old.generations.iter().cloned());
         self.writer.packing = Packing::new(&shared.options);
         shared.forget_density();
         drop(old);

@@ -10,10 +10,9 @@
 //!
 //! # The idea
 //!
-//! New rows go into a *generation*, a skip list that readers search at once. At the end of a batch of entries
-//! the writer *seals* it: its rows, table changes and index belong together from then on. A *flush*, on a
-//! thread of its own, writes complete batches in one redb transaction, index included. Then it *publishes* a
-//! new snapshot for readers, with the rows in redb and without their generations.
+//! A *row* is one revision of one key, and its *record* is the encoded `KeyValue`. *Tables* are etcd's other buckets, such as leases and users.
+//!
+//! New rows go into a *generation*, a skip list that readers search at once. At the end of a batch of entries the writer *seals* it: its rows, table changes and index belong together from then on. A *flush*, on a thread of its own, writes complete batches in one redb transaction, index included. Then it *publishes* a new snapshot for readers, with the rows in redb and without their generations.
 //!
 //! | | open batch | sealed | flushed |
 //! |---|---|---|---|
@@ -76,6 +75,15 @@
 //! # Left out
 //!
 //! The callers decide what rows mean, which rows a compaction removes, and when to flush.
+//!
+//! # Other terms
+//!
+//! - *Live bytes* are the size of the rows and table entries that exist, without free space.
+//! - A *medium* holds the bytes of a store: a file, memory, or the simulator's disk.
+//! - A *draft* is a new store under construction, which a crash discards.
+//! - A long value is stored *apart* from its row, in the *stream* of all long values (`values.rs`).
+//! - Background work *gives way* to clients by resting between its steps ([`pace`]).
+//! - `planted::is` enables a deliberate bug, in test builds only.
 
 mod advice;
 mod backend;
@@ -105,7 +113,7 @@ mod page;
 mod pairs;
 mod removal;
 mod scrub;
-mod second_name;
+mod db_hard_link;
 mod sync_step;
 mod tables;
 mod tombstones;
@@ -168,9 +176,9 @@ pub struct Options {
     pub flush_rows: usize,
     /// Values of at least this length in bytes are packed beside the rows.
     pub apart_bytes: usize,
-    /// Whether those values are compressed when they are written. Compressed ones can be read in any case.
+    /// Whether long values are compressed when they are written. Compressed values can be read in any case.
     pub compresses: bool,
-    /// The bytes of values from which a dictionary is trained. It has a 32nd of that size.
+    /// The bytes of sampled values from which a dictionary is trained. The dictionary has a 32nd of that size.
     pub sample_bytes: usize,
 }
 
@@ -206,7 +214,7 @@ impl Options {
 pub struct Flushed {
     /// The durable consistent index.
     pub index: u64,
-    /// Its term.
+    /// The term of the entry at that index.
     pub term: u64,
     /// The raft configuration at this index in etcd's JSON; `None` before the first one.
     pub conf_state: Option<Bytes>,

@@ -3,8 +3,7 @@
 //! An index and a term do not identify a log: every cluster with the same flags begins with the same ones. A request
 //! has a random ID. So each flush records the ID of the last applied request, and a start compares it with the WAL.
 //!
-//! The record includes the index of its flush. A release that does not write the record moves only the store's index,
-//! which makes the record void.
+//! The record includes the index of its flush. A release that does not write the record advances only the store's index. The two indexes then differ, and the record is ignored.
 
 use std::io;
 
@@ -18,7 +17,7 @@ use crate::tables::{CONSISTENT_INDEX, OWN, Table};
 /// The key of the record in `OWN`. Its value is the index and the request's ID, both big endian, or empty.
 pub(crate) const LAST_REQUEST: &str = "last_request";
 
-/// How far the durable state of a store has applied which log.
+/// How far the durable state of a store has applied its log, and which log that is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogPosition {
     /// The index of the last applied entry.

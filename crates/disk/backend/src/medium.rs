@@ -1,7 +1,7 @@
 //! The medium of a redb database: a file or the simulator's disk, with the checksums of its pages, its length, the
 //! number of bytes written, and the [pace](crate::pace) of background threads.
 //!
-//! Many answers contain the store's size, so the length is kept in an atomic and needs no system call.
+//! Many responses contain the store's size, so the length is kept in an atomic and needs no system call.
 
 use crate::cached;
 use crate::checksums::Checksums;
@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 /// The most bytes that are held back, unless redb's cache is smaller. A flush that gives way writes less.
 const HELD_BYTES: usize = 12 << 20;
 
-/// redb owns one clone.
+/// A shared handle to the bytes of a database. redb owns one clone, and does all its I/O through it.
 #[derive(Clone, Debug)]
 pub(crate) struct Medium(Arc<State>);
 
@@ -38,15 +38,14 @@ impl Deref for Medium {
 #[derive(Debug)]
 pub(crate) struct State {
     inner: Arc<dyn StorageBackend>,
-    /// The same bytes, if they are a file.
+    /// Access to the same bytes through the page cache alone, if the medium is a file.
     cached: Option<CachedFile>,
     checksums: Checksums,
     pub(crate) branches: Branches,
     length: AtomicU64,
     /// The number of bytes written so far.
     pub(crate) written: Arc<AtomicU64>,
-    /// What a thread that gives way or builds a draft has written. These pages are not committed, so only the writer
-    /// reads them.
+    /// The pages that a background thread or a draft has written, and that are held back from the file. They are not committed, so only the writer reads them.
     held: RwLock<HeldPages>,
     most_held: usize,
     disk: pace::Disk,
@@ -55,10 +54,10 @@ pub(crate) struct State {
     /// While this is set, a commit is not durable: the file is synced in steps, and a later call may report a failure.
     /// That is only for a file that a crash discards.
     pub(crate) is_draft: AtomicBool,
-    /// While this is set, nothing is synced. That is for a store that a crash discards, and that overwrites most of its pages.
+    /// While this is set, nothing is synced. It is for a store that a crash discards, and that overwrites most of its pages.
     pub(crate) is_scratch: AtomicBool,
     behind: RwLock<WriteBehind>,
-    /// Set while the file is a copy that can be given up.
+    /// Makes writes fail before the disk is full. Set while the file is a copy that can be abandoned.
     pub(crate) space: Mutex<Option<SpaceGuard>>,
 }
 
@@ -110,6 +109,7 @@ impl Medium {
         self.inner.write(offset, data)
     }
 
+    /// Fails if the space guard does not allow this many more bytes.
     fn admit(&self, bytes: usize) -> io::Result<()> {
         self.space.lock().as_mut().map_or(Ok(()), |space| space.admit(bytes))
     }
@@ -123,7 +123,7 @@ impl Medium {
         self.disk.sync(bytes, &self.step, || platform::sync_data(|| self.inner.sync_data()))
     }
 
-    /// Waits until no other thread has some of these bytes left to write.
+    /// Waits until the background writer has written any pending pages in this range.
     fn await_writes(&self, offset: u64, length: usize) -> io::Result<()> {
         let is_writing = self.behind.read().is_writing(offset, length);
         if is_writing { self.behind.write().await_writes() } else { Ok(()) }
@@ -139,7 +139,7 @@ impl Medium {
         self.checksums.catalog()
     }
 
-    /// Reads any bytes that the file has.
+    /// Reads from the file without checking checksums, and without the pages that are held back.
     pub(crate) fn read_unverified(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let from_medium = |out: &mut [u8]| self.disk.read(out.len(), || self.inner.read(offset, out));
         cached::read(self.cached.as_ref(), offset, out, from_medium)
@@ -188,7 +188,7 @@ impl StorageBackend for Medium {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.write_held(|held| held.overlapping(offset, data.len()))?;
-        self.checksums.note_write(offset, data);
+        self.checksums.record_write(offset, data);
         self.written.fetch_add(data.len() as u64, Ordering::Relaxed);
         pace::worked(data.len());
         if !self.is_draft.load(Ordering::Relaxed) && !self.disk.is_needed() {
@@ -199,7 +199,7 @@ impl StorageBackend for Medium {
     }
 
     fn close(&self) -> io::Result<()> {
-        // Pages that are still held belong to no commit, and nobody relies on a draft.
+        // Pages that are still held belong to no commit, and a draft is discarded anyway, so errors are ignored.
         let _ = self.behind.write().await_syncs();
         self.inner.close()
     }

@@ -12,7 +12,7 @@ use crate::page::{Damage, HEADER, Header, MAGIC, PAGE};
 use crate::scrub::read_entry;
 use crate::tables::{
     COMPRESSED_FORMAT, CONF_STATE, CONSISTENT_INDEX, Consistent, FORMAT, LIVE_BYTES, OWN, SAVED_BYTES,
-    TAKEN_OVER, TERM, Table, WHOLE_ROWS_FORMAT,
+    OLD_FORMAT_ROWS, TERM, Table, WHOLE_ROWS_FORMAT,
 };
 use bytes::Bytes;
 use platform::{CachedFile, SpaceGuard};
@@ -56,7 +56,7 @@ pub(crate) fn open_file(path: &Path, cache: usize) -> Result<Opened, Error> {
             drop(file);
             let opened = existing(path, cache)?;
             check_marker(&opened.database, &path.display().to_string())?;
-            take_over(&opened.database)?;
+            upgrade_format(&opened.database)?;
             opened
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => create_file(path, cache)?,
@@ -90,7 +90,7 @@ pub(crate) fn open_custom(disk: Box<dyn StorageBackend>, cache: usize) -> Result
     }
     drop(reads);
     check_marker(&opened.database, "this disk")?;
-    take_over(&opened.database)?;
+    upgrade_format(&opened.database)?;
     Ok(opened)
 }
 
@@ -98,7 +98,7 @@ pub(crate) fn open_custom(disk: Box<dyn StorageBackend>, cache: usize) -> Result
 fn create_at(path: &Path, cache: usize) -> Result<Opened, Error> {
     let file = OpenOptions::new().read(true).write(true).create_new(true).mode(FILE_MODE).open(path);
     let file = file.map_err(|error| io_failed("cannot create", path, &error))?;
-    // Root may start the member of a service that runs as another user. A root without this right keeps the file.
+    // Root may start the member of a service that runs as another user, so the file gets its directory's owner. If even root may not change the owner, the file stays root's.
     if rustix::process::geteuid().is_root()
         && let Ok(above) = parent_of(path).metadata()
     {
@@ -234,15 +234,13 @@ fn is_ours(file: &File, path: &Path) -> Result<(), Error> {
     if !start.starts_with(&MAGIC) {
         return Err(without_magic(&start, size, &place));
     }
-    // The file is not locked yet, so what looks like damage may be another process that writes. Opening it
-    // finds out which it is.
+    // The file is not locked yet, so apparent damage may come from another process that writes. Such errors are ignored here: opening the file then reports either the lock or the damage.
     let read_at = |bytes: &mut [u8], at| file.read_exact_at(bytes, at);
     read_entry(&read_at, OWN.name(), FORMAT.0.as_bytes())
         .map_or(Ok(()), |format| check_format(format, &place))
 }
 
-/// The error for a file of `size` bytes that does not begin as a redb file. One that consists of whole pages, and
-/// is not etcd's, is a store that has lost its header.
+/// The error for a file of `size` bytes that lacks redb's magic number. If the file consists of whole pages, and is not etcd's, it counts as a store that has lost its header.
 fn without_magic(start: &[u8], size: u64, place: &str) -> Error {
     if start.get(16..20) == Some(&0xED0C_DAED_u32.to_le_bytes()) {
         Error::NotOurs(format!("{place} is a bbolt file, such as an etcd database or snapshot"))
@@ -271,9 +269,8 @@ fn check_format(format: Option<Vec<u8>>, place: &str) -> Result<(), Error> {
     }
 }
 
-/// Converts a store of the previous format. Its rows stay as they are, and earlier versions refuse the store
-/// from here on.
-fn take_over(database: &Database) -> Result<(), Error> {
+/// Upgrades the format marker of a store of the previous format. Its rows stay as they are until a defragmentation, and earlier versions refuse the store from here on.
+fn upgrade_format(database: &Database) -> Result<(), Error> {
     let format = own(&database.begin_read().map_err(failed)?, FORMAT.0)?;
     if format.as_deref() != Some(WHOLE_ROWS_FORMAT) {
         return Ok(());
@@ -281,14 +278,14 @@ fn take_over(database: &Database) -> Result<(), Error> {
     let (_, live) = read_position(database)?;
     let mut commit = Commit::begin(database, live)?;
     commit.create_tables()?;
-    commit.note(TAKEN_OVER, b"")?;
+    commit.put_metadata(OLD_FORMAT_ROWS, b"")?;
     commit.finish()?;
     Ok(())
 }
 
-/// Whether the store has another format's rows that were not rewritten yet.
-pub(crate) fn is_taken_over(reads: &ReadTransaction) -> Result<bool, Error> {
-    Ok(own(reads, TAKEN_OVER)?.is_some())
+/// Whether the store still has rows of the previous format, which no defragmentation has rewritten.
+pub(crate) fn has_old_format_rows(reads: &ReadTransaction) -> Result<bool, Error> {
+    Ok(own(reads, OLD_FORMAT_ROWS)?.is_some())
 }
 
 /// Whether the store may have compressed values and dictionaries.
@@ -296,6 +293,7 @@ pub(crate) fn is_compressed(reads: &ReadTransaction) -> Result<bool, Error> {
     Ok(own(reads, FORMAT.0)?.as_deref() == Some(COMPRESSED_FORMAT))
 }
 
+/// Reads an entry of the table [`OWN`], which has Cairn's own metadata.
 pub(crate) fn own(reads: &ReadTransaction, key: &str) -> Result<Option<Vec<u8>>, Error> {
     match reads.open_table(OWN) {
         Ok(table) => Ok(table.get(key).map_err(failed)?.map(|value| value.value().to_vec())),

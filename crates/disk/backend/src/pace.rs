@@ -1,18 +1,14 @@
-//! The one way in which background work gives way to clients.
+//! Throttles background work, so that it gives way to clients.
 //!
-//! A sync of the WAL waits for whatever the disk was given before it, and a request waits for a core. So a
-//! thread that holds a [`GivingWay`] works in steps, and then rests for as long as the step occupied what clients
-//! need, less the time that it has waited already. It thus gets at least about half of either, and finishes under any load.
+//! A sync of the WAL waits for all earlier writes to its disk, and a request waits for a core. So a thread that holds a [`GivingWay`] works in steps. After each step it rests for as long as the step occupied the core or the disk that clients need, less the time that it has waited already. It thus gets at least about half of either, and finishes under any load.
 //!
 //! - Clients need the core for a moment after each request. A step processes [`STEP`] bytes.
 //! - They need the [`Disk`] of the WAL for a second after each write. A step that writes to it ends with a sync, and
 //!   its size follows the disk (`sync_step.rs`).
 //!
-//! The pace belongs to the thread, so the same code runs at full speed for a request, in an offline command and in
-//! the simulator. Reads and writes of any store count by themselves. Other work calls [`worked`] or uses a [`Disk`].
-//! All of these may rest, so the caller must hold no lock that a request needs.
+//! The pace belongs to the thread, so the same code runs at full speed for a request, in an offline command and in the simulator. Reads and writes of any store are counted automatically. Other work calls [`worked`] or uses a [`Disk`]. All of these may rest, so the caller must hold no lock that a request needs.
 //!
-//! Work for which something waits stops giving way after a while: see [`Pace::hurry_after`].
+//! Work that blocks other work can *hurry*, which means to run at full speed: see [`Pace::hurry_after`].
 
 #![expect(clippy::disallowed_methods, reason = "rests as long as work took, and waits for nothing")]
 
@@ -30,7 +26,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-/// The bytes that are read or processed in one step, and synced in one on a fast disk.
+/// The bytes that are read or processed in one step. On a fast disk, this is also the size of one sync.
 pub const STEP: usize = 256 << 10;
 
 /// The bytes per sync of a [`SteppedFile`] while its thread does not give way.
@@ -40,7 +36,7 @@ const UNPACED_STEP: usize = 8 << 20;
 const FREE_STEP: u64 = 2 << 20;
 const UNPACED_FREE_STEP: u64 = 64 << 20;
 
-/// The bytes per second that freeing must reach. On some disks a small step takes as long as a large one.
+/// The bytes per second that freeing must reach, or else it hurries. On some disks a small step lasts as long as a large one.
 const FREE_RATE: f64 = 100e6;
 
 const MAX_REST: Duration = Duration::from_millis(200);
@@ -48,10 +44,10 @@ const MAX_REST: Duration = Duration::from_millis(200);
 /// Clients count as active for this long after a request.
 const ACTIVE_FOR: Duration = Duration::from_secs(1);
 
-/// They need the core for this long after a request. Rarer requests would hardly ever meet a rest.
+/// Clients count as needing the core for this long after a request. Rarer requests would hardly ever arrive during a rest, and so would not gain from it.
 const CORE_NEEDED_FOR: Duration = Duration::from_millis(10);
 
-/// How clients use a store. Clones share it.
+/// The recent activity of a store's clients. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Clients(Arc<Uses>);
 
@@ -64,14 +60,14 @@ struct Uses {
 
 #[derive(Debug, Default)]
 struct Activity {
-    /// Set by requests, which read no clock for it.
+    /// Set by each request. The background thread turns it into a time, so that requests need not read the clock.
     is_new: AtomicBool,
     noticed: Mutex<Option<Instant>>,
 }
 
 impl Activity {
-    /// Notes a use of the store, unless this thread does background work.
-    fn note(&self) {
+    /// Records a use of the store, unless this thread does background work.
+    fn record(&self) {
         // All requests read this, so it is written only if it changes.
         if !self.is_new.load(Ordering::Relaxed) && !is_background() {
             self.is_new.store(true, Ordering::Relaxed);
@@ -88,13 +84,13 @@ impl Activity {
 }
 
 impl Clients {
-    pub(crate) fn note_read(&self) {
-        self.0.requests.note();
+    pub(crate) fn record_read(&self) {
+        self.0.requests.record();
     }
 
-    pub(crate) fn note_write(&self) {
-        self.0.requests.note();
-        self.0.writes.note();
+    pub(crate) fn record_write(&self) {
+        self.0.requests.record();
+        self.0.writes.record();
     }
 
     pub(crate) fn set_wal(&self, disk: Disk) {
@@ -106,7 +102,7 @@ impl Clients {
     }
 }
 
-/// To whom a thread gives way, and until when. The default is full speed.
+/// The clients to which a thread gives way, and the limits after which it stops doing so. The default is full speed.
 #[derive(Clone, Debug, Default)]
 pub struct Pace {
     clients: Option<Clients>,
@@ -116,19 +112,19 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// The pace of this thread, for another one that takes over a part of its work.
+    /// The pace of this thread, to be passed to a helper thread.
     pub fn current() -> Pace {
         PACE.with_borrow(Pace::clone)
     }
 
-    /// The same, with full speed once `patience` has passed.
+    /// Returns this pace, changed to full speed once `patience` has passed.
     #[must_use]
     pub fn hurry_after(self, patience: Duration) -> Pace {
         let deadline = Instant::now().checked_add(patience).into_iter().chain(self.deadline).min();
         Pace { deadline, ..self }
     }
 
-    /// The same, with full speed while `bytes` is at least `most`.
+    /// Returns this pace, changed to full speed while `bytes` is at least `most`.
     pub(crate) fn hurry_at(self, bytes: &Arc<AtomicUsize>, most: usize) -> Pace {
         Pace { backlog: Some((bytes.clone(), most)), ..self }
     }
@@ -150,7 +146,7 @@ impl Pace {
         (!is_late && !is_behind).then_some(&*clients.0)
     }
 
-    /// The rest after a step. Any time in which it occupied nothing that clients need has been a rest already.
+    /// How long to rest after a step. Time in which the step occupied nothing that clients need counts as rest already.
     fn rest(&self, spent: Spent, now: Instant) -> Duration {
         let Some(uses) = self.uses(now) else { return Duration::ZERO };
         // A read from the page cache occupies no disk, however long it is preempted.
@@ -191,8 +187,9 @@ struct Spent {
     elapsed: Duration,
     cpu: Duration,
     preempted: Duration,
-    /// In calls to the disk of the WAL.
+    /// The time in reads from the disk of the WAL.
     reading: Duration,
+    /// The time in writes to the disk of the WAL.
     writing: Duration,
 }
 
@@ -226,7 +223,7 @@ pub fn is_background() -> bool {
     PACE.with_borrow(|pace| pace.clients.is_some())
 }
 
-/// Whether this thread gives way at this moment.
+/// Whether this thread gives way right now.
 pub fn is_giving_way() -> bool {
     gives_way_to(|uses| &uses.requests)
 }
@@ -296,13 +293,13 @@ impl Disk {
         if !self.is_needed() {
             return self.write(bytes, sync);
         }
-        // A step of whole pages may be a little short, and must end with a rest all the same.
+        // The bytes count twice, since a step of whole pages may fall a little short of `STEP`, and must still end with a rest.
         let (done, took) = self.write(2 * bytes, || timed(sync));
         step.lock().record(bytes, took);
         done
     }
 
-    /// Whether this thread gives way to a WAL on this disk at this moment.
+    /// Whether this disk has the WAL, clients are writing, and this thread gives way to them right now.
     pub(crate) fn is_needed(&self) -> bool {
         self.has_wal() && gives_way_to(|uses| &uses.writes)
     }
@@ -378,7 +375,7 @@ pub fn free_space(file: &File) -> io::Result<()> {
 /// [`platform::remove_and_take`].
 ///
 /// # Errors
-/// The readers cannot be seen, or the file system fails. The file may still exist then.
+/// It cannot be determined whether the file has readers, or the file system fails. The file may still exist then.
 pub fn remove_shared(path: &Path, scratch: &Path) -> io::Result<()> {
     if let Some(file) = platform::remove_and_take(path, scratch)? {
         // If this fails, the space is freed when the file is closed.
@@ -397,10 +394,10 @@ mod tests {
         let now = Instant::now();
         let are_active = |now| clients.0.requests.is_within(ACTIVE_FOR, now);
         let giving_way = clients.pace().enter();
-        clients.note_read();
+        clients.record_read();
         assert!(!are_active(now));
         drop(giving_way);
-        clients.note_read();
+        clients.record_read();
         assert!(are_active(now));
         assert!(are_active(now + ACTIVE_FOR / 2), "a second job sees the same request");
         assert!(!are_active(now + ACTIVE_FOR));
@@ -409,7 +406,7 @@ mod tests {
     #[test]
     fn a_step_rests_as_long_as_it_has_worked_and_waiting_counts_as_rest() {
         let (clients, now) = (Clients::default(), Instant::now());
-        clients.note_write();
+        clients.record_write();
         let rest = |times| rest(&clients, times, now);
         assert_eq!(rest([4, 4, 0, 0, 0]), 4);
         assert_eq!(rest([10, 2, 0, 0, 8]), 8, "waiting for the disk is work");
@@ -429,9 +426,9 @@ mod tests {
     fn a_step_rests_only_for_what_clients_need() {
         let (clients, now) = (Clients::default(), Instant::now());
         let core_and_disk = |now| [[4, 4, 0, 0, 0], [8, 0, 0, 0, 8]].map(|times| rest(&clients, times, now));
-        clients.note_read();
+        clients.record_read();
         assert_eq!(core_and_disk(now), [4, 0]);
-        clients.note_write();
+        clients.record_write();
         assert_eq!(core_and_disk(now), [4, 8]);
         assert_eq!(core_and_disk(now + CORE_NEEDED_FOR), [0, 8]);
         assert_eq!(core_and_disk(now + ACTIVE_FOR), [0, 0]);
@@ -447,10 +444,10 @@ mod tests {
             let _giving_way = clients.pace().enter();
             disk(devices).is_needed()
         };
-        assert!(!is_needed(Clients::note_read, &["sda"]));
-        assert!(is_needed(Clients::note_write, &["sdb", "sdc"]));
-        assert!(!is_needed(Clients::note_write, &["sdc"]));
-        assert!(is_needed(Clients::note_write, &[]), "an unknown disk may be the same");
+        assert!(!is_needed(Clients::record_read, &["sda"]));
+        assert!(is_needed(Clients::record_write, &["sdb", "sdc"]));
+        assert!(!is_needed(Clients::record_write, &["sdc"]));
+        assert!(is_needed(Clients::record_write, &[]), "an unknown disk may be the same");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Reads the header and the pages of a redb file (file format 3), as far as their checksums need it.
+//! Parses the header and the pages of a redb file (file format 3), as far as is needed to verify their checksums.
 //!
 //! redb stores a hash tree. Every commit writes it, and redb itself checks it only when it repairs a file:
 //!
@@ -14,7 +14,7 @@ use std::cmp::Ordering;
 use std::fmt;
 use twox_hash::XxHash3_128;
 
-/// The size of the smallest page in bytes. Larger pages have a power of two of it.
+/// The size of the smallest page in bytes. Larger pages have this size times a power of two.
 pub(crate) const PAGE: usize = 4096;
 
 /// The length of the header, which is in the first page of the file.
@@ -53,8 +53,9 @@ impl fmt::Display for Damage {
 /// The layout of the pages of one tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Layout {
-    /// The widths of all keys and of all values; `None` if they vary.
+    /// The fixed width of all keys; `None` if it varies.
     key: Option<usize>,
+    /// The fixed width of all values; `None` if it varies.
     value: Option<usize>,
     /// Whether the values are definitions of tables.
     is_catalog: bool,
@@ -90,7 +91,7 @@ impl Link {
         Some(Link { offset, order, checksum: u32::from_le_bytes(array(bytes, checksum_at)?), layout })
     }
 
-    /// The root of a tree, if the flag at `flag_at` says that it has one.
+    /// Decodes the link to the root of a tree, unless the flag at `flag_at` marks the tree as empty.
     fn root(bytes: &[u8], flag_at: usize, at: usize, layout: Layout) -> Option<Link> {
         Link::decode(bytes, at, at + 8, layout).filter(|_| bytes.get(flag_at) != Some(&0))
     }
@@ -126,7 +127,7 @@ impl Header {
         let slot = |number: u8| Slot::parse(&bytes[64 + 128 * usize::from(number)..][..128]);
         let (primary, secondary) = (slot(flags & 1), slot(!flags & 1));
         let is_uncommitted = !is_two_phase && primary.is_some_and(|slot| slot.tables.is_none());
-        // The other slot may hold an unfinished two-phase commit. Without two phases redb takes the newer one.
+        // With two-phase commits, the secondary slot may hold an unfinished commit. Otherwise redb uses the newer slot.
         let slot = match is_two_phase {
             true => primary,
             false => secondary.into_iter().chain(primary).max_by_key(|slot| slot.transaction),
@@ -147,7 +148,7 @@ struct Slot {
 }
 
 impl Slot {
-    /// `None` if it fails its checksum.
+    /// Parses a commit slot. Returns `None` if it fails its checksum.
     fn parse(bytes: &[u8]) -> Option<Slot> {
         let (fields, checksum) = bytes.split_last_chunk()?;
         (XxHash3_128::oneshot(fields) == u128::from_le_bytes(*checksum)).then_some(Slot {
@@ -177,7 +178,7 @@ impl<'a> Page<'a> {
         page.filter(matches).ok_or(Damage::Page(link.offset))
     }
 
-    /// For bytes that were checked before.
+    /// Parses a page without verifying its checksum, for bytes that were checked before.
     pub(crate) fn parse(layout: Layout, bytes: &'a [u8]) -> Option<Page<'a>> {
         let [kind @ (LEAF | BRANCH), _, low, high] = array(bytes, 0)? else { return None };
         Some(Page { bytes, layout, is_leaf: kind == LEAF, count: u16::from_le_bytes([low, high]).into() })
@@ -235,7 +236,7 @@ impl<'a> Page<'a> {
         self.children_at(0)
     }
 
-    /// The same, from the child on that holds `key`.
+    /// Like [`Page::children`], beginning with the child that holds `key`.
     pub(crate) fn children_from(
         &self,
         key: &[u8],

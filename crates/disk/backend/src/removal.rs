@@ -3,9 +3,7 @@
 //! redb reads a block of values in order to remove it, and nothing else is flushed meanwhile. So the thread that
 //! removes rows reads their blocks first, without a lock, and gives a commit no more than [`REMOVAL_BYTES`].
 //!
-//! A block is freed only with its last live byte. Under random updates, a few survivors would hold several times
-//! their size. So while the dead bytes exceed a third of the live ones, values that hold more than their share are
-//! written again at the end of the stream. A row and its value move in one transaction, and read the same afterwards.
+//! A block of values is freed only when all its bytes are *dead*, which means that their rows are removed. Under random updates, a few surviving values would keep several times their size allocated. So while the dead bytes exceed a third of the live ones, *repacking* moves the values that pin the most dead bytes to the end of the stream. A row and its value move in one transaction, and read the same afterwards.
 
 use crate::error::{Error, failed};
 use crate::flush::{Commit, is_close};
@@ -24,20 +22,20 @@ const REMOVAL_BYTES: usize = 8 << 20;
 /// A removed row counts as at least this long, which bounds their number in the write buffer.
 const MIN_ROW_BYTES: usize = 64;
 
-/// The live bytes that may hold one dead byte.
+/// One dead byte is tolerated for this many live bytes.
 const LIVE_PER_DEAD: u64 = 3;
 
 /// The rows that one step of repacking examines.
 const ROWS_PER_STEP: usize = 16_384;
 
-/// The progress of repacking. It goes round the rows, so each has had the longest time to lose its neighbours.
+/// The progress of repacking. It cycles through the rows, so that each row is examined as late as possible, when most of its neighbours are gone.
 #[derive(Debug, Default)]
 pub struct Repacking {
     /// The last row that was examined.
     after: Option<RowKey>,
     /// The dead bytes that are still to be freed.
     surplus: u64,
-    /// How often the last row may still be passed.
+    /// How many more times the cursor may reach the last row and wrap around.
     laps: u8,
 }
 
@@ -73,12 +71,12 @@ impl Backend {
         Ok(())
     }
 
-    /// Moves at most as many bytes of values as a flush writes. Returns false if the plan was complete.
+    /// Performs one step of repacking, which moves at most as many bytes as a flush writes. Returns false if nothing was left to do.
     ///
     /// # Errors
     /// If the disk fails.
     pub fn repack_step(&self, repacking: &mut Repacking) -> Result<bool, Error> {
-        // A copy packs all values.
+        // A running defragmentation packs all values anyway.
         if repacking.surplus == 0 || repacking.laps == 0 || self.shared.copying.is_locked() {
             return Ok(false);
         }

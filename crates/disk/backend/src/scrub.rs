@@ -1,8 +1,6 @@
 //! Checks the store's file page by page, without redb and its cache, to find damage in data that is not read.
 //!
-//! A scrub takes hours, and a snapshot that old would make the file grow. So each step checks a part of the
-//! newest commit, and the next step continues behind the last key that was checked. Clients may append to a
-//! table faster than that, so the scrub leaves it after as many bytes as the file had when it began there.
+//! A scrub lasts hours, and a read transaction that old would make the file grow. So each step checks a part of the newest commit, and the next step continues after the last key that was checked. Clients may append to a table faster than it is checked. So the scrub moves on to the next table once it has checked as many bytes as the whole file had when it began this one.
 //!
 //! A value may have been damaged before its page was hashed. So the pages of long values are read in the order of
 //! their rows, and each value is compared with the checksum in its row.
@@ -32,7 +30,7 @@ pub struct ScrubCursor {
     table: Vec<u8>,
     /// The keys of this table up to here are checked.
     after: Option<Vec<u8>>,
-    /// The most bytes of this table that are older than the pass and not checked.
+    /// The bytes that may still be checked in this table before the scrub moves on to the next one.
     left: u64,
 }
 
@@ -226,7 +224,7 @@ impl Values<'_> {
         if number != NO_DICTIONARY
             && let Entry::Vacant(place) = self.dictionaries.entry(number)
         {
-            // Each step reads it again, which is no progress and so does not count.
+            // Each step reads the dictionary again. That is no progress, and so is not charged to the step's budget.
             let uncounted = Reader::new(self.blocks.reader.read_at);
             let bytes = Lookup::new(&uncounted, self.dictionary_root).get(&number.to_le_bytes())?;
             let dictionary = bytes.and_then(|bytes| DDict::try_create(&bytes));

@@ -14,7 +14,7 @@ const STEPS_PER_PROBE: usize = 16;
 /// Below this, times depend on the scheduler as much as on the disk, and the smallest step is fast enough.
 const MIN_LATENCY: Duration = Duration::from_millis(2);
 
-/// The step of one file.
+/// The adaptive number of bytes between two syncs of one file.
 #[derive(Debug)]
 pub(crate) struct SyncStep {
     bytes: usize,
@@ -25,7 +25,7 @@ pub(crate) struct SyncStep {
 
 impl Default for SyncStep {
     fn default() -> Self {
-        // The latency is zero at first, and then that of the first probe.
+        // These initial probes make the median zero at first, and then the time of the first real probe.
         SyncStep { bytes: STEP, probes: [Duration::ZERO, Duration::MAX, Duration::ZERO], until_probe: 1 }
     }
 }
@@ -48,6 +48,7 @@ impl SyncStep {
             self.probes = self.probes.map(|probe| probe.min(took));
             let mut sorted = self.probes;
             sorted.sort_unstable();
+            // The ideal step lasts twice the latency, so `factor` scales the last step to that time.
             let factor = if sorted[1] < MIN_LATENCY { 0.0 } else { 2.0 * sorted[1].div_duration_f64(took) };
             let fitting = (bytes.min(self.bytes) as f64 * factor) as usize;
             let least = if factor < 1.0 { self.bytes / 2 } else { self.bytes };
@@ -72,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_follows_the_disk_until_its_transfer_costs_as_much_as_its_sync() {
+    fn the_step_adapts_until_transfer_time_equals_sync_latency() {
         let mut step = SyncStep::default();
         assert!(write(&mut step, 125e6, |_| 20.0).len() < 35);
         for (rate, latency, expected) in [

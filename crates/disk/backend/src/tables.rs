@@ -154,7 +154,7 @@ pub(crate) enum Stored<'a> {
 #[derive(Clone, Copy)]
 pub(crate) struct Field {
     pub(crate) span: Span,
-    /// Its length in the record.
+    /// The field's uncompressed length in the record.
     pub(crate) length: u32,
     /// The number of its dictionary, if it is compressed.
     pub(crate) dictionary: Option<u64>,
@@ -176,7 +176,7 @@ impl Stored<'_> {
         }
     }
 
-    /// Its value field, if that is stored apart.
+    /// The row's value field, if that is stored apart.
     pub(crate) fn field(&self) -> Option<Field> {
         match self {
             Stored::Whole { .. } => None,
@@ -227,7 +227,7 @@ pub(crate) fn encode_row_apart(
     value.extend_from_slice(&field.span.begin.to_be_bytes());
     value.extend_from_slice(&field.span.length.to_be_bytes());
     value.extend_from_slice(&crc32c::crc32c(&record[range.clone()]).to_be_bytes());
-    // The record is shorter than 4 GiB, since its field is and no other is as long.
+    // The offset fits in 32 bits: the value field is shorter than 4 GiB, and no other field is as long.
     value.extend_from_slice(&(range.start as u32).to_be_bytes());
     if let Some(dictionary) = field.dictionary {
         value.extend_from_slice(&field.length.to_be_bytes());
@@ -303,7 +303,7 @@ pub(crate) const COMPRESSED_FORMAT: &[u8] = b"3";
 pub(crate) const WHOLE_ROWS_FORMAT: &[u8] = b"1";
 
 /// The key in `OWN` that marks a store of the previous format that was not rewritten yet.
-pub(crate) const TAKEN_OVER: &str = "taken_over";
+pub(crate) const OLD_FORMAT_ROWS: &str = "taken_over";
 
 /// The key in `OWN` of the count of live bytes, 8 bytes big endian.
 pub(crate) const LIVE_BYTES: &str = "live_bytes";

@@ -1,4 +1,4 @@
-//! The rows of a long deletion, which occupy one entry of the write buffer.
+//! The tombstones of a deletion of many keys, which together occupy one entry of the write buffer.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ pub trait Tombstones: Send + Sync {
     /// The record of the row at a position.
     fn record(&self, at: usize) -> Bytes;
 
-    /// The length of that record, in bytes.
+    /// The length in bytes of the record at a position.
     fn record_len(&self, at: usize) -> usize;
 
     /// The memory of all rows, in bytes.

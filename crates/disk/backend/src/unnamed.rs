@@ -1,4 +1,4 @@
-//! A store in a file without a name. The end of the process deletes it, so it is never synced.
+//! A store in a temporary file without a name. The file disappears when the process exits, so it is never synced.
 
 use crate::Target;
 use crate::error::{Error, failed};
@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io;
 
 impl Target<'_> {
-    /// An empty file without a name.
+    /// A target that writes the new state to `file`, which must be empty and have no name.
     ///
     /// # Errors
     /// The file cannot be used.

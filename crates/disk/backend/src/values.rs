@@ -13,8 +13,7 @@
 //! Reading all keys only reads the rows. Rows and values are in tables of the same redb database, so commits
 //! and snapshots include both.
 //!
-//! A block is removed once none of its bytes belong to a row. Until then the table `dead_values` counts those
-//! that do not. Repacking (`removal.rs`) bounds them.
+//! Bytes that no longer belong to a row are *dead*. A block is removed once all its bytes are dead. Until then the table `dead_values` counts its dead bytes. Repacking (`removal.rs`) limits their total.
 //!
 //! Invariant: every block but the last is full.
 
@@ -44,12 +43,12 @@ pub(crate) struct Span {
 }
 
 impl Span {
-    /// Reads its blocks into the caches.
+    /// Reads the blocks of this span into the caches.
     pub(crate) fn prefetch(self, values: &impl ReadableTable<u64, &'static [u8]>) -> Result<(), Error> {
         self.pieces().try_for_each(|(block, _)| values.get(block).map(drop).map_err(failed))
     }
 
-    /// Its share of the dead bytes in its blocks.
+    /// This span's share of the dead bytes in its blocks, in proportion to its part of their live bytes.
     pub(crate) fn dead_share(self, dead: &impl ReadableTable<u64, u32>) -> Result<u64, Error> {
         let mut share = 0;
         for (block, bytes) in self.pieces().filter(|(_, bytes)| bytes.len() < BLOCK) {
@@ -59,7 +58,7 @@ impl Span {
         Ok(share as u64)
     }
 
-    /// The blocks that contain it, each with the range of its bytes.
+    /// The blocks that contain this span, each with the span's range within it.
     pub(crate) fn pieces(self) -> impl Iterator<Item = (u64, Range<usize>)> {
         let mut begin = self.begin;
         let end = begin.saturating_add(u64::from(self.length));
@@ -101,8 +100,9 @@ pub(crate) fn length_of(value: &[u8]) -> Result<u32, Error> {
 /// Appends to the stream, in one transaction.
 pub(crate) struct Appender<'t> {
     table: Table<'t, u64, &'static [u8]>,
-    /// The end of the stream, from the start of this block on.
+    /// The number of the block at which `open` begins.
     block: u64,
+    /// The end of the stream, which is not yet written.
     open: Vec<u8>,
 }
 
@@ -141,7 +141,7 @@ impl<'t> Appender<'t> {
     fn write(&mut self) -> Result<(), Error> {
         let mut blocks = (self.block..).zip(self.open.chunks(BLOCK));
         let Some((number, first)) = blocks.next() else { return Ok(()) };
-        // This one may be stored in part, and a cursor replaces nothing.
+        // The first block may already be stored in part, and a cursor cannot replace an entry.
         self.table.insert(number, first).map_err(failed)?;
         let mut end = self.table.upper_bound_mut(Bound::<u64>::Unbounded).map_err(failed)?;
         for (number, bytes) in blocks {
@@ -181,7 +181,7 @@ pub(crate) fn mark_dead(transaction: &WriteTransaction, spans: &[Span]) -> Resul
             dead.insert(block, now as u32).map_err(failed)?;
         }
     }
-    // Removing a single block rewrites the page above it.
+    // Blocks are removed in ranges, since each separate removal would rewrite the branch page above it.
     for run in emptied.chunk_by(|block, next| block + 1 == *next) {
         values.retain_in(run[0]..=run[run.len() - 1], |_, _| false).map_err(failed)?;
     }
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_fill_their_pages_and_go_with_their_last_byte() {
+    fn blocks_fill_their_pages_and_are_removed_when_dead() {
         let database =
             redb::Builder::new().create_with_backend(redb::backends::InMemoryBackend::new()).unwrap();
         let write = |work: &mut dyn FnMut(&WriteTransaction)| {

@@ -35,7 +35,7 @@ pub(crate) struct Durable {
 }
 
 impl Durable {
-    /// The last commit. No other may run meanwhile.
+    /// Opens a read transaction on the last commit. No other commit may run during this call.
     pub(crate) fn of(database: &Arc<Database>, medium: &Medium) -> Result<Durable, Error> {
         let transaction = database.begin_read().map_err(failed)?;
         let rows = transaction.open_table(ROWS).map_err(failed)?;
@@ -68,8 +68,7 @@ impl Durable {
         }
     }
 
-    /// The number of durable parts of the same database. Each holds a reference to it, and so does the
-    /// writer.
+    /// The number of `Durable`s that are open on this database: all references to it except the writer's.
     pub(crate) fn open(&self) -> usize {
         Arc::strong_count(&self.database) - 1
     }
@@ -110,6 +109,7 @@ impl RowReader<'_> {
         self.room.clear();
         self.room.reserve_exact(row.record_len());
         self.room.extend_from_slice(&rest[..at]);
+        // The direct read is tried first. If its value is wrong, the read through redb reports the damage.
         for is_direct in [true, false] {
             self.room.truncate(at);
             if self.append_value(field, is_direct)? && crc32c::crc32c(&self.room[at..]) == checksum {
@@ -359,8 +359,9 @@ impl View {
         self.health.guard_read(|| self.snapshot.read(key, &mut self.snapshot.durable.reader(), read))
     }
 
-    /// Visits the records at `keys` in place, each with its position, and returns how many precede the first missing one. They
-    /// are found by one scan until that has passed `others` other rows, and then one by one. For a scan they must ascend.
+    /// Visits the records at `keys` in place, each with its position in `keys`. Stops at the first missing record, and returns the number visited.
+    ///
+    /// The records are found by one scan until it has skipped `others` unwanted rows, and then by separate lookups. Unless `others` is 0, `keys` must be ascending.
     ///
     /// # Errors
     /// If the disk fails.
@@ -408,7 +409,7 @@ impl View {
         self.health.guard_read(|| self.snapshot.scan(range, visit))
     }
 
-    /// As [`View::for_each_row`], but reads a long value only if `is_wanted` accepts the record without it. Otherwise there is no record.
+    /// Like [`View::for_each_row`], but reads a long value only if `is_wanted` accepts the record without it. Otherwise `visit` gets `None` for the record.
     ///
     /// # Errors
     /// When the disk fails. Rows visited before are valid.

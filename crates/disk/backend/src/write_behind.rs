@@ -15,7 +15,7 @@ type Syncing = Option<Task<()>>;
 /// The commits that are not durable yet. After a failure, every call fails, since their pages are lost.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBehind {
-    /// Its thread returns the one of the latest sync.
+    /// The pages that are being written, and their thread, which returns the thread of the latest sync.
     writing: Option<(Arc<HeldPages>, Task<Syncing>)>,
     syncing: Syncing,
     failure: Option<Arc<io::Error>>,

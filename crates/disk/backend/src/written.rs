@@ -32,7 +32,7 @@ impl Written {
         self.0[cause as usize].fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Counts all that is written to another file until the result is dropped.
+    /// When the result is dropped, adds the bytes that were written to another file, as counted in `file`.
     pub(crate) fn count(&self, cause: Cause, file: Arc<AtomicU64>) -> impl Sized + use<'_> {
         CountOnDrop { of: self, cause, file }
     }

@@ -95,7 +95,7 @@ fn find(file: &[u8], kind: u64) -> Option<usize> {
 }
 
 #[test]
-fn only_the_file_differs_and_a_copy_converts_it_both_ways() {
+fn compression_changes_only_the_file_and_is_reversible() {
     let directory = tempfile::tempdir().unwrap();
     let [one, other] = ["one", "other"].map(|name| directory.path().join(name));
     let (plain, compressed) = (open(&one, false), open(&other, true));
@@ -127,7 +127,7 @@ fn only_the_file_differs_and_a_copy_converts_it_both_ways() {
 }
 
 #[test]
-fn a_snapshot_travels_compressed_and_is_stored_as_its_receiver_wants() {
+fn snapshots_are_sent_compressed_and_stored_in_the_receivers_format() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("sender");
     // A receiver trains a dictionary of its own on the first rows, before those of the sender have any.
@@ -165,7 +165,7 @@ fn encrypted_values_do_not_reach_the_compressor() {
 }
 
 #[test]
-fn new_kinds_of_values_get_a_dictionary_that_goes_with_their_last_row() {
+fn dictionaries_are_trained_for_new_values_and_removed_when_unused() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     put(&open(&path, true), 1..100, 1);

@@ -252,7 +252,7 @@ fn a_body_with_unknown_contents_is_refused() {
 }
 
 #[test]
-fn the_old_state_lives_on_until_the_new_one_is_installed() {
+fn the_old_state_stays_in_use_until_the_install() {
     let receiver = Receiver::new();
     let store = &receiver.store;
     let incoming = store.receive(Cursor::new(&receiver.body), receiver.at.clone(), Target::Beside).unwrap();

@@ -190,7 +190,7 @@ fn allocated(path: &std::path::Path) -> u64 {
 }
 
 #[test]
-fn freed_space_comes_back_when_there_is_enough_of_it() {
+fn a_sparse_store_is_detected_and_shrunk_by_defragmentation() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     let store = open(&path).unwrap();

@@ -40,7 +40,7 @@ fn files(directory: &Path) -> usize {
 }
 
 #[test]
-fn a_state_arrives_unchanged_whoever_compresses() {
+fn a_snapshot_arrives_unchanged_with_any_compression_settings() {
     let senders = (0..12).map(|seed| {
         let sender = open(Storage::memory(), seed < 6);
         with_history(&sender, &mut Random::new(seed), 20 * seed as usize);

@@ -23,14 +23,14 @@ pub enum Error {
     NestedBucket {
         /// The outer bucket.
         bucket: Vec<u8>,
-        /// The inner one's name.
+        /// The name of the inner bucket.
         key: Vec<u8>,
     },
     /// A bucket or key was written out of order.
     OutOfOrder {
-        /// The previous one.
+        /// The previous name or key.
         before: Vec<u8>,
-        /// The one that was refused.
+        /// The name or key that was refused.
         given: Vec<u8>,
     },
     /// A bucket name or key to write is empty.

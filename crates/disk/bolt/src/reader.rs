@@ -128,7 +128,7 @@ fn find_meta<F: Read + Seek>(source: &mut Source<F>) -> Result<Meta, Error> {
     let first = read_meta(source, 0, 0);
     let second = match &first {
         Ok(first) => read_meta(source, u64::from(first.page_size), 1),
-        // The page size, and so the position of the second one, is unknown.
+        // The page size, and so the position of the second meta page, is unknown.
         Err(_) => {
             let mut found = Err("no second meta page");
             for size in PAGE_SIZES {

@@ -15,13 +15,12 @@ use crate::writer::PAGE;
 /// The bucket whose keys are revisions.
 pub const REVISIONS: &[u8] = b"key";
 
-/// A larger page is a leaf with a single pair.
+/// The largest page that may hold several pairs. A larger page is a leaf with a single pair.
 const SHARED_PAGE: usize = 1 << 20;
 
 /// Reads a file of [`Writer`](crate::Writer) without seeking. Files of etcd need a [`Reader`].
 ///
-/// The pairs of each bucket are visited in order, as `(bucket, key, value)`; the buckets are not. Damage causes no panic, but only a
-/// checksum of the file detects all of it.
+/// The pairs of each bucket are visited in order, as `(bucket, key, value)`, but the buckets are not. Damage causes no panic, but only a checksum of the file detects all of it.
 ///
 /// Memory use: the largest page, and all buckets except [`REVISIONS`].
 #[derive(Debug, Default)]
@@ -29,6 +28,7 @@ pub struct Scan {
     /// The beginning of an incomplete page.
     waiting: Vec<u8>,
     last_revision: Vec<u8>,
+    /// The pages that do not belong to [`REVISIONS`].
     others: Sparse,
 }
 
@@ -71,7 +71,7 @@ impl Scan {
         visit: &mut impl FnMut(&[u8], &[u8], &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut reader = Reader::open(self.others)?;
-        // A small bucket has no page of its own.
+        // If the bucket of revisions is small, it is stored inline, and has not been visited yet.
         let is_left = |bucket: &&[u8]| *bucket != REVISIONS || self.last_revision.is_empty();
         for bucket in reader.buckets().filter(is_left).map(<[u8]>::to_vec).collect::<Vec<_>>() {
             reader.for_each(&bucket, |key, value| visit(&bucket, key, value))?;
@@ -87,7 +87,7 @@ impl Scan {
         let (header, page) = (Header::decode(start), self.others.length / PAGE as u64);
         let size = (1 + header.overflow as usize) * PAGE;
         let first_pair = u32_at(start, HEADER + 8) as usize + u32_at(start, HEADER + 12) as usize;
-        // Otherwise a damaged header would keep the rest of the file in memory.
+        // Without this check, a damaged header could make the scan buffer the rest of the file.
         if header.id != page || size > SHARED_PAGE + first_pair {
             return Err(Error::Damaged { page, what: "an invalid page header" });
         }
@@ -128,7 +128,7 @@ fn element(page: &[u8], flags: u16, number: usize) -> Option<Pair<'_>> {
     Some(rest.get(position..position + key + value)?.split_at(key))
 }
 
-/// Two numbers of eight bytes around `_`, and perhaps the mark of a deletion.
+/// Whether `key` has the form of etcd's revision keys: two numbers of eight bytes around `_`, followed by `t` for a deletion.
 fn is_revision(key: &[u8]) -> bool {
     matches!(key.get(8..), Some([b'_', 0, 0, 0, _, _, _, _, _] | [b'_', 0, 0, 0, _, _, _, _, _, b't']))
 }

@@ -6,10 +6,9 @@ use crate::error::Error;
 use crate::page::{BRANCH, ELEMENT, HEADER, Header, LEAF};
 use crate::writer::{PAGE, Pages};
 
-/// Maximum length of a value of which a page holds many, in bytes.
+/// Values up to this length in bytes count as short, and go into leaves of one page.
 const SHORT: usize = PAGE / 8;
-/// Maximum size of a leaf with longer values, in bytes. It takes several pages, since one with a single value of
-/// 2,100 bytes would be half empty.
+/// Maximum size of a leaf with longer values, in bytes. Such a leaf spans several pages, since a page with a single value of 2,100 bytes would be half empty.
 const LONG_LEAF: usize = 8 * PAGE;
 
 /// One bucket's tree.
@@ -56,7 +55,7 @@ impl Tree {
         let mut leaf = std::mem::take(&mut self.leaf);
         let page = leaf.write(pages)?;
         self.add_child(pages, 0, leaf.first_key(), page)?;
-        // The next leaf would otherwise grow in steps, each with a copy.
+        // The buffers are reused, since the next leaf would otherwise grow in steps, each with a copy.
         leaf.elements.clear();
         leaf.data.clear();
         self.leaf = leaf;

@@ -24,7 +24,7 @@ pub(crate) enum Start {
 /// An element of a leaf. Its key is in [`Walk::key`], its value was not read.
 #[derive(Debug)]
 pub(crate) struct LeafElement {
-    /// The page that holds it.
+    /// The page that holds the element.
     pub(crate) page: u64,
     pub(crate) flags: u32,
     pub(crate) value_at: u64,
@@ -66,9 +66,9 @@ struct Branch {
 #[derive(Debug)]
 struct Leaf {
     page: u64,
-    /// The offset of its header in the file.
+    /// The offset of the leaf's header in the file.
     at: u64,
-    /// The offset of its end.
+    /// The offset of the leaf's end in the file.
     end: u64,
     elements: Vec<u8>,
     next: usize,

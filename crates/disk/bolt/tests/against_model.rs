@@ -112,7 +112,7 @@ fn written_pairs_are_read_back() {
 }
 
 #[test]
-fn many_small_pairs() {
+fn many_small_pairs_are_read_back() {
     let mut writer = Writer::create(Cursor::new(Vec::new())).unwrap();
     for n in 0..200_000u64 {
         writer.put(b"key", &n.to_be_bytes(), b"a value of some bytes").unwrap();

@@ -57,7 +57,7 @@ fn each_byte(file: &[u8], damage: impl Fn(u8) -> u8) -> (usize, usize, usize) {
 }
 
 #[test]
-fn every_byte_changed() {
+fn a_changed_byte_is_detected_or_yields_bounded_data() {
     let file = small_file();
     for seed in testkit::seeds::of(0..8).take(8) {
         each_byte(&file, |byte| byte ^ (1 << (seed % 8)));
@@ -92,7 +92,7 @@ fn every_changed_byte_is_detected_by_the_digest() {
 }
 
 #[test]
-fn cut_anywhere() {
+fn a_file_truncated_at_any_length_is_refused() {
     let file = small_file();
     let whole = read(&file).unwrap();
     for length in 0..file.len() {
@@ -103,12 +103,15 @@ fn cut_anywhere() {
     assert_eq!(read(&longer).unwrap(), whole);
 }
 
-/// Writes a few small numbers at random positions, so that pages refer to each other.
+/// Writes a few small numbers at random positions, so that pages refer to each other. Tree pages have
+/// no checksum, so the reader may return other pairs than were written. They must still form a valid database.
 #[test]
-fn several_numbers_changed() {
+fn damaged_pages_are_reported_or_yield_sorted_pairs() {
     let file = small_file();
+    let whole = read(&file).unwrap();
     let mut random = Random::new(1);
-    for _ in 0..30_000 {
+    let (mut changed, mut refused) = (0, 0);
+    for round in 0..30_000 {
         let mut damaged = file.clone();
         for _ in 0..1 + random.below(4) {
             // The starts of pages, which contain the structure.
@@ -117,8 +120,23 @@ fn several_numbers_changed() {
             let number = [0, 1, 2, 3, 16, 17, PAGE as u32, u32::MAX, u32::MAX / 2, random.below(20) as u32];
             damaged[at..at + 4].copy_from_slice(&number[random.below(number.len())].to_le_bytes());
         }
-        drop(read(&damaged));
+        match read(&damaged) {
+            Ok(pairs) => {
+                let keys: Vec<_> = pairs.iter().map(|(bucket, key, _)| (bucket, key)).collect();
+                assert!(keys.is_sorted_by(|a, b| a < b), "round {round}: keys are repeated or out of order");
+                assert!(keys.iter().all(|(_, key)| !key.is_empty()), "round {round}: a key is empty");
+                let bytes: usize = pairs.iter().map(|(_, key, value)| key.len() + value.len()).sum();
+                assert!(bytes <= file.len(), "round {round}: {bytes} bytes from a file of {}", file.len());
+                changed += usize::from(pairs != whole);
+            }
+            Err(Error::Damaged { .. } | Error::NestedBucket { .. }) => refused += 1,
+            // The meta pages and the file's length are intact, so an I/O error means an unchecked offset.
+            Err(error) => panic!("round {round}: the damage is reported as `{error}`"),
+        }
     }
+    println!("{changed} files returned other pairs, {refused} were refused");
+    // The checks above prove little unless the damage often has each of these outcomes.
+    assert!(changed > 100 && refused > 5_000, "{changed} changed, {refused} refused");
 }
 
 fn meta_page(root: u64, free_list: u64, pages: u64, transaction: u64) -> Vec<u8> {

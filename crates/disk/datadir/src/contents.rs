@@ -1,4 +1,4 @@
-//! What a data directory holds. The server, the choice among several places, the commands and `cairn apply` all ask here.
+//! Classifies the contents of a data directory by the names of its files. The server, the search among the directories that settings can mean, the offline commands and `cairn apply` all use this classification.
 
 use std::path::Path;
 
@@ -16,11 +16,11 @@ pub struct Listing {
     pub snapshots: Vec<String>,
     /// The names in `member/wal`.
     pub default_wal: Vec<String>,
-    /// The names in the directory of the WAL, which is that one unless `--wal-dir` names another.
+    /// The names in the directory of the WAL, which is `member/wal` unless `--wal-dir` names another.
     pub wal: Vec<String>,
     /// A restore has a working directory in or beside the data directory.
     pub has_restore: bool,
-    /// The database has applied entries. Only a start looks, and only if the names leave open whether a member has run.
+    /// The database has applied entries. Only a starting server opens the database to check this, and only if the names do not show whether a member has run.
     pub has_applied: bool,
 }
 
@@ -34,7 +34,7 @@ pub enum Data {
     Unused,
     /// There is only a separate WAL, which may belong to another directory.
     OnlyWal,
-    /// Both are Cairn's.
+    /// Cairn's database and a WAL both exist.
     Complete,
     /// A member has run here, and its WAL is missing.
     LostWal,
@@ -63,7 +63,7 @@ pub struct Contents {
     pub is_restored: bool,
 }
 
-/// How certainly a directory is that of a member. Of several places that settings can mean, the highest counts.
+/// How certain it is that a directory belongs to a member. If the settings can mean several directories, the one with the highest value is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Presence {
     /// Nothing there belongs to a member.
@@ -92,7 +92,7 @@ impl Listing {
         let data = match (contains(&self.member, crate::DATABASE), has_segments(&self.wal)) {
             (false, _) if contains(&self.snapshots, crate::ETCD_DATABASE) => Data::Etcd,
             (true, true) => Data::Complete,
-            // Without its database, `snap` is all that etcd leaves in `member` beside a separate WAL.
+            // With a separate WAL, etcd has only `snap` in `member`. So `snap` without a database shows a loss.
             (false, true) if has_run || contains(&self.member, "snap") => Data::LostDatabase,
             (false, true) => Data::OnlyWal,
             (_, false) if has_run => Data::LostWal,
@@ -155,12 +155,12 @@ impl DataDir {
             default_wal: self.list(&self.member.join("wal"))?,
             wal: self.list(&self.wal)?,
             has_restore: self.unfinished_restore().is_some(),
-            // It may be the last copy of the data, so no new member must start here.
-            has_applied: !self.has_database() && self.has_second_name(),
+            // If only the hard link `snap/db` is left, it may be the last copy of the data, so no new member must start here.
+            has_applied: !self.has_database() && self.has_db_hard_link(),
         })
     }
 
-    /// What the directory holds, as far as the names of its files tell.
+    /// Classifies the directory by the names of its files.
     pub fn contents(&self) -> Result<Contents, Error> {
         Ok(self.listing()?.contents())
     }

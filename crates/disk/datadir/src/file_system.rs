@@ -1,4 +1,4 @@
-//! What a data directory needs of a file system beyond what the WAL does, and the file system of this machine.
+//! The file system operations that a data directory needs beyond those of the WAL, and their implementation on this machine.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Seek, Write};
@@ -30,12 +30,12 @@ pub trait FileSystem: Disk {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
     /// Opens a file that may be large, or read-only.
     fn open_to_read(&self, path: &Path) -> io::Result<Box<dyn ReadSeek>>;
-    /// At most so many bytes from the beginning of a file.
+    /// Reads at most `length` bytes from the beginning of a file.
     fn read_start(&self, path: &Path, length: usize) -> io::Result<Vec<u8>> {
         let mut start = Vec::new();
         self.open_to_read(path)?.take(length as u64).read_to_end(&mut start).map(|_| start)
     }
-    /// Creates a file that only its owner can read, for at least so many bytes. Its writes fail before the disk is full.
+    /// Creates a file that only its owner can read, and checks that the disk has room for `bytes`. Writes to the file fail before the disk is full.
     fn create_large(&self, path: &Path, bytes: u64) -> io::Result<Box<dyn LargeFile>>;
     /// Fails if the disk of `dir` has less free space than a member needs for its next writes.
     fn check_reserve(&self, _dir: &Path) -> io::Result<()> {
@@ -43,19 +43,19 @@ pub trait FileSystem: Disk {
     }
     /// Takes the lock that etcd takes on its database; `WouldBlock` if another process has it.
     fn lock_file(&self, path: &Path) -> io::Result<Box<dyn Guard>>;
-    /// The medium of the database at `path`.
+    /// Where the backend stores the database at `path`: a real file, or a simulated one.
     fn storage(&self, path: &Path) -> io::Result<Storage>;
     /// The options of a WAL on this file system.
     fn wal_options(&self) -> wal::Options {
         wal::Options::default()
     }
-    /// Gives `file` the further name `name`, which must be free.
+    /// Creates the hard link `name` to `file`. `name` must not exist.
     fn hard_link(&self, file: &Path, name: &Path) -> io::Result<()>;
     /// True if both paths lead to one file.
     fn is_same_file(&self, one: &Path, other: &Path) -> bool {
         one == other
     }
-    /// What `path` is. A link at its end is not followed.
+    /// The kind of the file at `path`. If its last component is a symbolic link, the link is not followed.
     fn kind(&self, path: &Path) -> io::Result<Kind>;
     /// The absolute form of a path that need not exist, without links and `..`.
     fn resolve(&self, path: &Path) -> io::Result<PathBuf>;
@@ -106,9 +106,9 @@ pub struct Local {
 }
 
 impl Local {
-    /// As it is.
+    /// The normal file system, on which syncs reach the disk.
     pub const SYNCED: Local = Local { syncs: true };
-    /// For `--unsafe-no-fsync`: it loses its last changes if the machine crashes.
+    /// For `--unsafe-no-fsync`: syncs do nothing, so the last changes are lost if the machine crashes.
     pub const UNSYNCED: Local = Local { syncs: false };
 
     fn wrap(self, file: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
@@ -273,6 +273,7 @@ struct UnsyncedGuard(#[expect(dead_code, reason = "kept for as long as the lock 
 
 impl Guard for UnsyncedGuard {}
 
+/// A file whose syncs do nothing.
 struct UnsyncedFile(Box<dyn DiskFile>);
 
 impl DiskFile for UnsyncedFile {

@@ -1,14 +1,12 @@
 //! The data directory of a member or a replica.
 //!
-//! Besides its database and its WAL, a member has small files that record what it is and what has happened to it. They decide
-//! whether it may vote, so each must survive a crash whole, and damage must not pass for another value. Together they are
-//! one [`MemberState`]. No other crate names these files, and one table decides what each state [permits](MemberState::permits).
+//! Besides its database and its WAL, a member has small *state files* that record its role, its identity and what has happened to it. They decide whether the member may vote, so each must survive a crash whole, and a damaged file must not be read as another value. Together they are one [`MemberState`]. No other crate names these files, and one table decides what each state [permits](MemberState::permits).
 //!
 //! ```text
 //! DATA/member/cairn.redb    the database
 //! DATA/member/wal/          the WAL, unless --wal-dir or a link puts it elsewhere
 //! DATA/member/snap/         snapshots in transfer
-//! DATA/member/snap/db       a second name of the database, for members that scripts for etcd manage
+//! DATA/member/snap/db       a hard link to the database, for members that scripts for etcd manage
 //! DATA/member/NAME          the state files
 //! ```
 //!
@@ -19,12 +17,21 @@
 //! directory after a rollback. So the names and encodings are those of that release.
 //!
 //! All I/O goes through a [`FileSystem`], so the simulator can cut the power at every step.
+//!
+//! # Terms
+//!
+//! - A *replica* copies a cluster from its *sources* without being a member. A *standby* is a replica that is kept in order to be *promoted* to the first member of a new cluster.
+//! - In a *handover*, the old cluster is *fenced* (it refuses writes) and passes all its data to the promoted replica.
+//! - An *incarnation* is a number that distinguishes a cluster from its successors with the same cluster ID.
+//! - A *conversion* rewrites etcd's data directory in Cairn's format, and an *export* does the reverse.
+//! - A *forced start* is a start with `--force-new-cluster`.
+//! - `planted::is` enables a deliberate bug, in test builds only.
 
 mod contents;
 mod file_system;
 mod replacement;
 mod restore;
-mod second_name;
+mod db_hard_link;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -41,12 +48,12 @@ pub use contents::{Contents, Data, Listing, Presence};
 pub use file_system::{FileSystem, Kind, LargeFile, Local, ReadSeek};
 pub use replacement::{Kept, Replacement, Staged};
 pub use restore::{Restoring, Workspace};
-pub use second_name::SecondName;
+pub use db_hard_link::DbHardLink;
 pub use state::files::{Fact, Unreadable};
 pub use state::origin::{BackupId, Failover, Origin, Parent};
 pub use state::permissions::{Action, Condition, Denied, Explanation};
 pub use state::repair::{LastRepair, RepairRecord, RepairStage};
-pub use state::replica::{CatchUp, Learned, ReplicaRecord, ReplicaStage, Rival, SourceRole};
+pub use state::replica::{CatchUp, LearnedPeers, ReplicaRecord, ReplicaStage, CompetingReplica, SourceRole};
 pub use state::{
     Addresses, Deployment, DirectoryIds, Distrust, HeldRestore, Identity, MemberState, Operations, Outdated,
     Peers, Raise, Role, RoleKind, Standbys,
@@ -71,7 +78,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// For `map_err`.
+    /// Returns a closure for `map_err` that adds the failed operation and its path to an I/O error.
     fn io<'a>(doing: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> Error + 'a {
         move |error| Error::Io(doing, path.to_owned(), error)
     }
@@ -110,7 +117,7 @@ impl DataDir {
         DataDir { fs: Arc::new(Local::SYNCED), root: data_dir.to_owned(), member, wal }
     }
 
-    /// The same paths on another file system.
+    /// Returns this directory with the same paths on another file system.
     #[must_use]
     pub fn on(self, fs: impl FileSystem + 'static) -> DataDir {
         self.on_shared(Arc::new(fs))
@@ -142,8 +149,7 @@ impl DataDir {
         Backend::open(storage, options)
     }
 
-    /// How far the database at `path` has applied its log; none if that is no intact database of Cairn. The file stays
-    /// unchanged, and another process may have it open.
+    /// Reads how far the database at `path` has applied its log. Returns `None` if the file is not an intact database of Cairn. The file stays unchanged, and another process may have it open.
     pub fn log_position(&self, path: &Path) -> Result<Option<LogPosition>, Error> {
         let Some(file) = found(self.fs.open_to_read(path)).map_err(Error::io("open", path))? else {
             return Ok(None);
@@ -168,7 +174,7 @@ impl DataDir {
         matches!(self.log_position(&self.database()), Ok(Some(position)) if position.index > 0)
     }
 
-    /// The same data directory, with the files of a member that is not named `member`.
+    /// Returns this data directory with `member` in place of its usual subdirectory, and the WAL inside it.
     #[must_use]
     pub fn with_member(&self, member: PathBuf) -> DataDir {
         DataDir { wal: member.join("wal"), member, ..self.clone() }
@@ -209,7 +215,7 @@ impl DataDir {
         self.snapshots().join(ETCD_DATABASE)
     }
 
-    /// The directory in which a backup is restored for a test.
+    /// The directory for the restore drill, which restores a backup as a test.
     pub fn drill(&self) -> PathBuf {
         self.member.join("drill")
     }
@@ -224,8 +230,7 @@ impl DataDir {
         self.has_segments(&self.wal)
     }
 
-    /// True if the WAL has no segment, and nothing shows that its disk is missing. A directory below an unmounted mount point
-    /// does not exist, and a link to it is broken. A bare mount point looks like an emptied directory.
+    /// True if the WAL has no segment, and nothing suggests that its disk is merely unmounted. The signs of an unmounted disk are a missing WAL directory outside `member`, or a broken link. A bare mount point cannot be distinguished from an emptied directory.
     pub fn is_wal_removed(&self) -> Result<bool, Error> {
         let is_inside = self.wal.starts_with(&self.member) && !self.exists(&self.wal)?;
         let is_present = is_inside || self.size(&self.wal)?.is_some() || planted::is("unmounted-wal-empties");
@@ -242,13 +247,13 @@ impl DataDir {
         Ok(self.size(&self.database())?.is_some())
     }
 
-    /// True if etcd's database exists. An empty file, which scripts and release 0.7.0 create, is none.
+    /// True if etcd's database exists. An empty file, which scripts and release 0.7.0 create, does not count.
     pub fn has_etcd_database(&self) -> bool {
-        self.size(&self.etcd_database()).is_ok_and(|size| size > Some(0)) && !self.has_second_name()
+        self.size(&self.etcd_database()).is_ok_and(|size| size > Some(0)) && !self.has_db_hard_link()
     }
 
-    /// True if a database of Cairn has the path of etcd's. The member's own counts however it is damaged.
-    pub fn has_second_name(&self) -> bool {
+    /// True if `member/snap/db` is a database of Cairn. A hard link to the member's own database counts even if its header is damaged.
+    pub fn has_db_hard_link(&self) -> bool {
         self.fs.is_same_file(&self.etcd_database(), &self.database())
             || self.fs.read_start(&self.etcd_database(), 4).is_ok_and(|start| start == b"redb")
     }
@@ -272,7 +277,7 @@ impl DataDir {
         segments.try_for_each(|name| self.remove_file(&self.wal.join(name)))
     }
 
-    /// Locks `member` until the guard is dropped. Whatever runs, converts or replaces a member holds this lock.
+    /// Locks `member` until the guard is dropped. Every process that runs, converts or replaces a member holds this lock.
     pub fn lock(&self) -> Result<Box<dyn Guard>, Error> {
         self.lock_dir(&self.member)
     }
@@ -309,7 +314,7 @@ impl DataDir {
         Ok(self.kind(path)?.is_some())
     }
 
-    /// The size of the file to which `path` leads, if it leads to anything.
+    /// The size of the file at `path`, following links: 0 for a directory, and `None` if nothing is there.
     fn size(&self, path: &Path) -> Result<Option<u64>, Error> {
         // Only a link is resolved: below /proc/PID/root, the resolved path would name a file of another mount namespace.
         let kind = match self.kind(path)? {
@@ -359,6 +364,7 @@ impl DataDir {
         self.sync(dir)
     }
 
+    /// Gives `dir` and everything in it the owner of `model`.
     fn own_as(&self, model: &Path, dir: &Path) -> Result<(), Error> {
         self.fs.own_as(model, dir).map_err(Error::io("change the owner of", dir))
     }
@@ -372,7 +378,7 @@ impl DataDir {
     }
 }
 
-/// None if the path of a call does not exist.
+/// Turns the error for a path that does not exist into `Ok(None)`.
 fn found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {

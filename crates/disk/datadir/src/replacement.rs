@@ -3,14 +3,12 @@
 //! | step | `DATA/member` | `DATA/.NAME` | `DATA/.NAME.aside` | after a crash, [`DataDir::recover`] |
 //! |---|---|---|---|---|
 //! | build and sync | old | new | | removes the new one |
-//! | rename: the commit | | new | old | goes on |
-//! | rename | new | | old | goes on |
-//! | change the WAL, if it is elsewhere | new | | old | goes on |
+//! | rename: the commit | | new | old | continues |
+//! | rename | new | | old | continues |
+//! | change the WAL, if it is elsewhere | new | | old | continues |
 //! | give the old one its final name | new | | | has nothing to do |
 //!
-//! etcd would not know how to go on without `member`. So a conversion exchanges the two names in one step where the file system
-//! can, and the contents of `member` tell whether it has committed. overlayfs cannot rename a directory of a lower layer, such as
-//! one that is part of an image: the old one is copied then, and removed once the copy is complete.
+//! etcd cannot recover from a crash that leaves no `member`. So a conversion exchanges the two names atomically where the file system can, and the database in `member` shows whether the conversion has committed. overlayfs cannot rename a directory of a lower layer, such as one that is part of an image: the old directory is copied then, and removed once the copy is complete.
 //!
 //! A WAL outside of `member` may be a volume, which cannot be renamed. Its files are moved instead, through a subdirectory.
 
@@ -26,7 +24,7 @@ use crate::{DataDir, Error, Kind, restore};
 /// The suffix of the old directory from the commit until all is done.
 const ASIDE: &str = ".aside";
 
-/// The suffix of its copy while that is incomplete.
+/// The suffix of an incomplete copy of the old directory, on overlayfs.
 const COPYING: &str = ".copying";
 
 /// Why `member` is replaced, which decides where the old files are kept.
@@ -55,7 +53,7 @@ impl Replacement {
         }
     }
 
-    /// The same in the directory of a separate WAL, which may be the data directory.
+    /// The name of the directory under construction within the directory of a separate WAL. It differs from the name of the new `member`, since the WAL's directory may be the data directory.
     fn building_wal(&self) -> String {
         if self.is_conversion() { self.building() } else { format!(".{}", self.kept_wal()) }
     }
@@ -68,7 +66,7 @@ impl Replacement {
         }
     }
 
-    /// The same in the directory of a separate WAL.
+    /// The final name of the subdirectory that keeps the old files of a separate WAL.
     fn kept_wal(&self) -> String {
         match self {
             Self::ToCairn => "etcd-before-cairn".to_owned(),
@@ -92,7 +90,7 @@ impl Replacement {
         }
     }
 
-    /// True if a replacement has this name beside `member` from its commit until all is done.
+    /// True if this is the name that the old `member` has from the commit of a replacement until its last step.
     pub(crate) fn is_aside(name: &str) -> bool {
         name.ends_with(ASIDE) && Self::of_unfinished(name).is_some()
     }
@@ -109,7 +107,7 @@ impl Replacement {
 /// Where the files of a replaced member are.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kept {
-    /// Its directory `member`.
+    /// The old directory `member`.
     pub member: PathBuf,
     /// The files of its WAL, if that was not within `member`.
     pub wal: Option<PathBuf>,
@@ -119,17 +117,17 @@ pub struct Kept {
 pub struct Staged {
     steps: Steps,
     new: DataDir,
-    /// It is on the new directory, so it also keeps other processes from that member until all is done.
+    /// The lock on the new directory. It moves with the directory, and so excludes other processes from the new member until the last step.
     _lock: Box<dyn Guard>,
 }
 
 impl Staged {
-    /// The new member. Its writer syncs the files that it creates.
+    /// The directory of the new member. The caller must sync the files that it creates there.
     pub fn dir(&self) -> &DataDir {
         &self.new
     }
 
-    /// Makes it the member, durably. If this fails, [`DataDir::recover`] leaves the old member or the new one.
+    /// Puts the new member in place, durably. If this fails, [`DataDir::recover`] leaves the old member or the new one.
     pub fn commit(self) -> Result<Kept, Error> {
         let Steps { dir, why, building, .. } = &self.steps;
         let model = if dir.exists(&dir.member)? { &dir.member } else { &dir.root };
@@ -203,7 +201,7 @@ impl DataDir {
         }
         match self.separate_wal()? {
             Some(wal) if *why != Replacement::Create && self.exists(&wal)? => {
-                // A recovery finds this directory through the other one.
+                // A recovery finds the WAL's staging directory through the new `member`, so that name must be durable first.
                 self.sync(&self.root)?;
                 let staging = wal.join(why.building_wal());
                 new.wal = staging.join("wal");
@@ -220,10 +218,10 @@ impl DataDir {
 
     /// Completes a replacement or a restore that was interrupted after its commit, and removes replacements under construction.
     pub fn recover(&self) -> Result<(), Error> {
-        // A member that this user may not read is reported as that.
+        // If this user may not read `member`, report that before any other error.
         self.list(&self.member)?;
         let mut names = self.list(&self.root)?;
-        // Earlier releases change the WAL last.
+        // Earlier releases change the WAL last, so only the WAL's directory may show an unfinished replacement.
         names.extend(self.list(&self.wal)?);
         let unfinished: BTreeSet<_> =
             names.iter().filter_map(|name| Replacement::of_unfinished(name)).collect();
@@ -231,7 +229,7 @@ impl DataDir {
         self.recover_restore()
     }
 
-    /// Gives `member` the name under which a repair at this time would keep it, and leaves none. Returns that path.
+    /// Renames `member` to `member-damaged-TIME`, as a repair does, without creating a new one. Returns the new path.
     pub fn set_aside(&self, time: String) -> Result<PathBuf, Error> {
         self.keep(&self.member, &self.kept(&Replacement::Repair(time)).member)
     }
@@ -254,7 +252,7 @@ impl DataDir {
     /// The directories in which conversions have kept the old files.
     pub fn converted(&self) -> Result<Vec<PathBuf>, Error> {
         let kept = [Replacement::ToCairn.kept(), Replacement::ToEtcd.kept()];
-        // As `keep` names them. An operator's copy or archive has another suffix.
+        // Matches the names from `keep`, with an optional number. An operator's copy or archive has another suffix.
         let is_kept = |name: &String| {
             let (stem, number) = name.split_once('.').unwrap_or((name, "1"));
             kept.iter().any(|kept| kept == stem) && number.parse::<u16>().is_ok()
@@ -284,7 +282,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// True if Cairn leaves this name beside `member`, and a start would not take it for a member.
+    /// True if Cairn leaves files of this name beside `member`, and a start would not mistake them for a member.
     pub fn is_leftover(name: &str) -> bool {
         let record = Path::new(StateFile::RepairInProgress.name());
         Replacement::of_kept(name).is_some()
@@ -317,13 +315,13 @@ impl DataDir {
         self.sync(from)
     }
 
-    /// Renames `old` to `kept`, with a number if that exists. Returns its new path.
+    /// Renames `old` to `kept`, or to `kept.2`, `kept.3` and so on if that name is taken. Returns the new path.
     pub(crate) fn keep(&self, old: &Path, kept: &Path) -> Result<PathBuf, Error> {
         let free = self.free_name(kept)?;
         self.rename(old, &free).map(|()| free)
     }
 
-    /// `wanted`, with a number if that exists.
+    /// Returns the first of `wanted`, `wanted.2`, `wanted.3` and so on that does not exist.
     pub(crate) fn free_name(&self, wanted: &Path) -> Result<PathBuf, Error> {
         let (mut free, mut number) = (wanted.to_owned(), 1);
         while self.exists(&free)? {
@@ -366,6 +364,7 @@ impl Steps {
         Ok(is_exchanged || dir.exists(&self.aside)?)
     }
 
+    /// After a crash, finishes the replacement if it has committed, and otherwise discards it.
     fn resume(&self) -> Result<(), Error> {
         let dir = &self.dir;
         let mut locks = Vec::new();
@@ -392,7 +391,7 @@ impl Steps {
                 Err(error) => return Err(Error::Io("replace", member.clone(), error)),
             }
         }
-        // A damaged member may have lost it.
+        // A damaged member may have lost its directory, and the rename below needs one.
         dir.create_dir(member)?;
         match dir.rename(member, &self.aside) {
             Err(Error::Io(_, _, error)) if error.kind() == ErrorKind::CrossesDevices => {
@@ -406,7 +405,7 @@ impl Steps {
     }
 
     fn move_in(&self) -> Result<(), Error> {
-        // It is still there if it was copied.
+        // The old `member` still exists if it was copied instead of renamed.
         self.dir.remove_all(&self.dir.member)?;
         self.dir.rename(&self.building, &self.dir.member)
     }
@@ -417,7 +416,7 @@ impl Steps {
         if let Some(staging) = self.wal_staging()? {
             let [new, old, ready] = ["wal", "old", "ready"].map(|name| staging.join(name));
             dir.sync(&staging)?;
-            // While the new WAL waits, all files are the old one's. Earlier releases empty `new` without renaming it.
+            // As long as `new` exists, all files in the WAL's directory belong to the old WAL. In a conversion, earlier releases empty `new` without renaming it.
             if dir.exists(&new)? && (!self.why.is_conversion() || dir.has_segments(&new)?) {
                 dir.create_dir(&old)?;
                 dir.sync(&staging)?;
@@ -433,7 +432,7 @@ impl Steps {
             dir.remove_all(&staging)?;
         }
         if dir.exists(&dir.wal)? {
-            // A process that was killed may have left that removal unsynced.
+            // A process that was killed may have left the removal of the staging directory unsynced.
             dir.sync(&dir.wal)?;
         }
         for old in [&self.aside, &self.building] {

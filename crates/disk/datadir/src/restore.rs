@@ -3,12 +3,12 @@
 //! The member is built in `DATA/.restoring`, or in `DATA.restoring` if the data directory does not exist. A WAL that is outside of the
 //! data directory, or on a disk within it, is built in the same way in or beside its own directory.
 //!
-//! A restore uses and removes only [its own](DataDir::is_workspace) directories. If anything else has such a name, it adds `-cairn`.
+//! A restore uses and removes only working directories that [a restore has created](DataDir::is_workspace). If another file has the name, the restore appends `-cairn` to it.
 //!
 //! | step | after a crash |
 //! |---|---|
 //! | build and sync | no new member starts, until a restore is repeated or the operator removes that directory |
-//! | move the WAL, unless it is within `member`: the commit | [`DataDir::recover`] goes on |
+//! | move the WAL, unless it is within `member`: the commit | [`DataDir::recover`] continues |
 //! | move `member`: the commit otherwise | [`DataDir::recover`] removes the working directories |
 
 use std::io::ErrorKind;
@@ -25,26 +25,27 @@ const BUILDING: &str = ".restoring";
 /// The suffix of the directory in which a state is rebuilt from scheduled backups.
 const DOWNLOADING: &str = ".downloading";
 
-/// What follows either suffix, in the order of preference.
+/// The endings that are appended to either suffix to find a free name, in the order of preference.
 const ENDINGS: [&str; 2] = ["", "-cairn"];
 
-/// The empty file that tells a working directory from an operator's directory of that name. It is created first, and removed last.
+/// The empty file that distinguishes a working directory from an operator's directory of that name. It is created first, and removed last.
 const MARKER: &str = ".cairn-workspace";
 
 /// The only segment of a restored WAL.
 const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 
-/// A locked working directory of a restore. It is removed when dropped, but stays as an empty record of an earlier interruption
-/// until a restore succeeds.
+/// A locked working directory of a restore. It is removed when dropped. But if an interrupted restore has left it, it is only emptied, and so keeps a new member from starting until a restore succeeds.
 pub struct Workspace {
+    /// The data directory that is being restored.
     place: DataDir,
     path: PathBuf,
+    /// True if an earlier restore has left this directory.
     was_left: bool,
     _lock: Box<dyn Guard>,
 }
 
 impl Workspace {
-    /// Creates it beside `target`, or within an existing one, which may be a mount point. Removes the files of an earlier attempt.
+    /// Creates the working directory within `target` if that exists, since it may be a mount point, and otherwise beside it. Removes the files of an earlier attempt.
     fn new(place: &DataDir, target: &Path, suffix: &str) -> Result<Workspace, Error> {
         let [within, beside] = workspaces(target, suffix);
         let (path, was_left) = place.choose(if place.size(target)?.is_some() { within } else { beside })?;
@@ -61,12 +62,12 @@ impl Workspace {
         Ok(workspace)
     }
 
-    /// Where it is.
+    /// The path of the working directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Removes the contents of the one at `path` on this machine, for a process that ends without dropping it.
+    /// Empties the working directory at `path` on this machine, for a process that exits without dropping its `Workspace`.
     pub fn abandon(path: &Path) -> std::io::Result<()> {
         Ok(DataDir::new(path, None).empty(path)?)
     }
@@ -88,22 +89,22 @@ pub struct Restoring {
     new: DataDir,
     /// The present and the final name of the directory that moves before `member`, because it has the WAL.
     wal: Option<(PathBuf, PathBuf)>,
-    /// The first is that of `member`.
+    /// The working directory for `member`, and then the one for a separate WAL, if any.
     workspaces: Vec<Workspace>,
 }
 
 impl Restoring {
-    /// The new member. Its writer syncs the files that it creates, and [binds](crate::Identity::log_id) the WAL to it.
+    /// The directory of the new member. The caller must sync the files that it creates there, and write the [log ID](crate::Identity::log_id) that binds the WAL to the member.
     pub fn dir(&self) -> &DataDir {
         &self.new
     }
 
-    /// The directories that have its files.
+    /// The working directories that contain the new member's files.
     pub fn workspaces(&self) -> &[Workspace] {
         &self.workspaces
     }
 
-    /// Makes it the member, durably. If this fails, [`DataDir::recover`] leaves the whole member or none.
+    /// Puts the restored member in place, durably. If this fails, [`DataDir::recover`] leaves the whole member or none.
     pub fn commit(&self) -> Result<(), Error> {
         let place = &self.workspaces[0].place;
         self.new.update(|state| state.deployment.is_named_by_restore = true)?;
@@ -120,7 +121,7 @@ impl Restoring {
 }
 
 impl DataDir {
-    /// Begins to build the member of this directory, which the caller has found free.
+    /// Begins to build a restored member. The caller has checked that this directory has no member.
     pub fn stage_restore(&self) -> Result<Restoring, Error> {
         let (root, wal) = (self.resolve(&self.root)?, self.resolve(&self.wal)?);
         let inside = wal.strip_prefix(&root).ok().and_then(|path| Some((path, path.iter().next()?)));
@@ -152,7 +153,7 @@ impl DataDir {
     /// The working directory of a restore that is running or was interrupted.
     pub fn unfinished_restore(&self) -> Option<PathBuf> {
         let all = [BUILDING, DOWNLOADING].into_iter().flat_map(|suffix| workspaces(&self.root, suffix));
-        // The service's user cannot read what root has left. A member that lacks the marker may be meant for this directory too.
+        // A directory that cannot be read counts, since root may have run the restore for a service's user. So does one with a `member` and no marker, which may be meant for this data directory too.
         all.flatten()
             .filter(|path| self.is_directory(path))
             .find(|path| self.is_workspace(path).unwrap_or(true) || self.is_directory(&path.join("member")))
@@ -177,8 +178,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// True if this directory lacks the member in `built`, and already has its WAL. That WAL may be another member's, which must not
-    /// change, so it is only read.
+    /// True if the restore in `built` has committed: this data directory has the WAL with that restore's log ID, and no database yet. The WAL may belong to another member, so it is only read.
     fn is_committed_in(&self, built: &Path) -> Result<bool, Error> {
         let Some(id) = self.with_member(built.join("member")).log_id()? else { return Ok(false) };
         let (segment, mut start) = (self.wal.join(FIRST_SEGMENT), [0; 512]);
@@ -188,12 +188,12 @@ impl DataDir {
             && self.size(&self.database())?.is_none())
     }
 
-    /// The last step, which can be repeated.
+    /// Moves the restored `member` into place. This is the last step of a restore, and can be repeated.
     fn move_restored(&self, built: &Path) -> Result<(), Error> {
         self.create_all(&self.root)?;
         self.sync_name(&self.root)?;
         if self.exists(&self.wal)? {
-            // A new disk belongs to root, and either directory may be one.
+            // The data directory or the WAL's may be a new mount, which belongs to root. The other one shows the service's user.
             if let Some(model) = [&self.root, &self.wal].into_iter().find(|dir| !self.fs.belongs_to_root(dir))
             {
                 self.own_as(model, &self.resolve(&self.wal)?)?;
@@ -210,7 +210,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// Removes the working directories that no restore uses. One that stays harms no member.
+    /// Removes the working directories that no restore has locked. Errors are ignored, since a leftover harms no member.
     fn remove_workspaces(&self) {
         for (target, suffix) in [(&self.root, BUILDING), (&self.root, DOWNLOADING), (&self.wal, BUILDING)] {
             let paths = workspaces(target, suffix).into_iter().flatten();
@@ -225,7 +225,7 @@ impl DataDir {
         self.remove_all(dir)
     }
 
-    /// True for a directory that has the marker, or is empty as before and after the marker. A link is never one.
+    /// True for a directory that has the marker file, or is empty, as it is just before the marker is created and after it is removed. False for a link.
     fn is_workspace(&self, path: &Path) -> Result<bool, Error> {
         if !self.is_directory(path) {
             return Ok(false);
@@ -238,7 +238,7 @@ impl DataDir {
         matches!(self.kind(path), Ok(Some(Kind::Directory)))
     }
 
-    /// The working directory that an earlier restore has left at one of these paths, and true; or else a free path, and false.
+    /// Chooses the path of a working directory: one that an earlier restore has left (with `true`), or else a free one (with `false`).
     fn choose(&self, paths: [PathBuf; 2]) -> Result<(PathBuf, bool), Error> {
         if let Some(left) = paths.iter().find(|path| self.is_workspace(path).unwrap_or(false)) {
             return Ok((left.clone(), true));
@@ -281,8 +281,7 @@ impl DataDir {
         missing.into_iter().try_for_each(|dir| self.sync_parent(dir))
     }
 
-    /// Syncs the name of a directory that a killed restore may have created. It has created none in a parent that it cannot open,
-    /// or on a file system without syncs, such as a read-only root of squashfs.
+    /// Syncs the parent of a directory that a killed restore may have created. Errors are ignored if the parent cannot be opened or synced, as on a read-only squashfs root, since the restore cannot have created anything there.
     pub(crate) fn sync_name(&self, dir: &Path) -> Result<(), Error> {
         let harmless = [ErrorKind::PermissionDenied, ErrorKind::InvalidInput, ErrorKind::ReadOnlyFilesystem];
         match self.sync_parent(dir) {

@@ -1,4 +1,4 @@
-//! What a member is: one value, which is stored in the state files of its data directory.
+//! The role, identity and history of a member, as one value that is stored in the state files of its data directory.
 //!
 //! [`DataDir::state`](crate::DataDir::state) reads the value, and [`DataDir::update`](crate::DataDir::update) changes
 //! it. [`MemberState::permits`] decides what a member in that state may do.
@@ -22,20 +22,20 @@ use serde::{Deserialize, Serialize};
 use self::files::Unreadable;
 use self::origin::{Origin, Parent};
 use self::repair::RepairRecord;
-use self::replica::{ReplicaRecord, ReplicaStage, Rival};
+use self::replica::{ReplicaRecord, ReplicaStage, CompetingReplica};
 
 /// Everything that a data directory records besides its database and its WAL. The default is that of an empty directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberState {
-    /// Whether it is a member or a replica.
+    /// Whether the directory belongs to a member or a replica.
     pub role: Role,
-    /// What tells its data from other data with the same member ID.
+    /// What distinguishes this directory's data from other data with the same member ID.
     pub identity: Identity,
     /// The reasons not to trust its data.
     pub distrust: Distrust,
     /// The operations that are unfinished, or that a later start must know of.
     pub operations: Operations,
-    /// What it has learned about other processes.
+    /// What this process has learned about other members and replicas.
     pub peers: Peers,
     /// What belongs to the machine, and not to the data.
     pub deployment: Deployment,
@@ -86,28 +86,27 @@ impl Role {
     }
 }
 
-/// Member and cluster IDs follow from flags. These facts differ between two directories with the same IDs.
+/// The facts that distinguish two directories with the same member and cluster IDs. Those IDs are not enough, since they are computed from flags.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     /// The state from which a restored or promoted cluster began.
     pub origin: Origin,
-    /// This member founded an empty cluster together with others.
+    /// This member was one of several initial members of a cluster that began without data.
     pub began_empty: bool,
     /// The random number that a restore has also written into the metadata of the WAL.
     pub log_id: Option<u64>,
-    /// Set from the first start on.
+    /// The IDs of this directory and of its peers' directories. Set from the first start on.
     pub directory_ids: Option<DirectoryIds>,
 }
 
 /// The random IDs of a member's data directory and of those of its peers.
 ///
-/// A directory of etcd or of an earlier release gets its ID late, and an older image of it gets another one. Such IDs are
-/// even, and are never refused. Those that a directory has had since its creation are odd.
+/// The lowest bit of an ID shows how far it can be trusted. An ID that a directory has had since its creation is odd. A directory of etcd or of an earlier release gets its ID later, so an older image of the same directory would get a different one. Such IDs are even, and a peer is never refused for them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectoryIds {
     /// This directory's ID; zero if it has none.
     pub own: u64,
-    /// The IDs by member. Removed members stay, so that one of an earlier cluster is refused before it learns of a removal.
+    /// The directory IDs by member ID. Removed members stay listed, so that a member of an earlier cluster is refused even before it learns of a removal.
     pub peers: BTreeMap<u64, u64>,
 }
 
@@ -119,7 +118,7 @@ pub struct Distrust {
     /// The cluster has gone on without this directory.
     pub outdated: Option<Outdated>,
     /// The member's data differ from those of a majority.
-    pub is_outvoted: bool,
+    pub differs_from_majority: bool,
     /// With `--rejoin-token`, the ID of this member once it has learned of its removal.
     pub removed: Option<u64>,
 }
@@ -149,12 +148,12 @@ pub struct Operations {
 }
 
 impl Operations {
-    /// How a damaged member finds its cluster, and its last repair.
+    /// The repair record, which lets a damaged member find its cluster, and describes its last repair.
     pub fn repair(&self) -> RepairRecord {
         self.running_repair.clone().or_else(|| self.idle_repair.clone()).unwrap_or_default()
     }
 
-    /// Replaces that record.
+    /// Replaces the repair record.
     pub fn set_repair(&mut self, record: RepairRecord) {
         if record.is_in_progress() {
             self.running_repair = Some(record);
@@ -173,7 +172,7 @@ impl Operations {
 /// What a forced start needs to raise the revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Raise {
-    /// The highest revision that any survivor has shown, of whichever history.
+    /// The highest revision that any surviving process has reported, even from another history.
     pub highest: i64,
     /// The timeline of the backups that ends here.
     pub parent: Option<Parent>,
@@ -191,7 +190,7 @@ pub struct Addresses {
 /// Why `--restore-if-empty` waits for an operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldRestore {
-    /// The backup location that must not be restored. If it is unknown, none may be.
+    /// The backup location that must not be restored. If this is `None`, no location may be restored.
     pub store: Option<String>,
     /// The explanation for the operator.
     pub reason: String,
@@ -205,7 +204,7 @@ pub struct Peers {
     /// The replicas that follow this cluster.
     pub standbys: Option<Standbys>,
     /// Another replica that has announced its promotion.
-    pub rival: Option<Rival>,
+    pub competing_replica: Option<CompetingReplica>,
 }
 
 /// The replicas that follow a cluster, any of which may be promoted in its place.
@@ -220,22 +219,20 @@ pub struct Standbys {
 pub struct Deployment {
     /// Requests on the peer port must be signed with the cluster secret.
     pub requires_signatures: bool,
-    /// The database has the second name `snap/db`, or gets it once a repair has created the database.
-    pub has_second_name: bool,
-    /// At the member's first start, its settings named this directory. So no release has chosen it by misreading them.
+    /// `member/snap/db` is a hard link to the database, or becomes one once a repair has created the database.
+    pub has_db_hard_link: bool,
+    /// At the member's first start, its settings named this directory. So the directory is not one that an earlier release chose by misreading the settings.
     pub is_named_by_settings: bool,
-    /// A restore has created this member, so no release has chosen the directory by misreading settings. Unlike
-    /// [`Self::is_named_by_settings`], this does not hide the member from settings that etcd would take for this directory.
+    /// A restore has created this member, so the directory is not one that an earlier release chose by misreading the settings. Unlike [`Self::is_named_by_settings`], this does not hide the member from settings that name this directory under etcd's rules.
     pub is_named_by_restore: bool,
     /// The `--rejoin-token` with which the cluster last had this member.
     pub rejoin_token: Option<String>,
     /// This member of etcd may be converted, whichever program supervises it. The operator or an export has allowed that.
-    pub allows_takeover: bool,
+    pub allows_conversion: bool,
 }
 
 impl MemberState {
-    /// Moves the record of a finished repair into `member`, since releases before 0.7.0 always store it beside that. Drops
-    /// a damaged record there.
+    /// Moves the record of a finished repair from the data directory into `member`, since releases before 0.7.0 always store it in the data directory. Also drops a damaged record in the data directory.
     pub fn tidy_repair_record(&mut self) {
         if let Some(record) = self.operations.running_repair.clone() {
             self.operations.set_repair(record);
@@ -255,7 +252,7 @@ impl MemberState {
                 Distrust::default()
             },
             operations: Operations::default(),
-            peers: Peers { has_met_etcd: self.peers.has_met_etcd, standbys: None, rival: self.peers.rival },
+            peers: Peers { has_met_etcd: self.peers.has_met_etcd, standbys: None, competing_replica: self.peers.competing_replica },
             deployment: self.deployment,
             unreadable: Vec::new(),
         }
@@ -273,7 +270,7 @@ impl MemberState {
             peers: Peers {
                 has_met_etcd: self.peers.has_met_etcd,
                 standbys: self.peers.standbys,
-                rival: None,
+                competing_replica: None,
             },
             deployment: self.deployment,
             unreadable: Vec::new(),
@@ -288,7 +285,7 @@ impl MemberState {
             identity: self.identity,
             distrust: Distrust::default(),
             operations: Operations::default(),
-            peers: Peers { has_met_etcd: self.peers.has_met_etcd, standbys: None, rival: None },
+            peers: Peers { has_met_etcd: self.peers.has_met_etcd, standbys: None, competing_replica: None },
             deployment: self.deployment,
             unreadable: Vec::new(),
         }
@@ -297,11 +294,11 @@ impl MemberState {
     /// The state of a member that `--force-new-cluster` has made a cluster of its own. Its log is now that cluster's.
     #[must_use]
     pub fn into_forced(self) -> MemberState {
-        let Distrust { has_lost_entries: _, outdated: _, is_outvoted, removed } = self.distrust;
+        let Distrust { has_lost_entries: _, outdated: _, differs_from_majority, removed } = self.distrust;
         MemberState {
             role: self.role,
             identity: self.identity,
-            distrust: Distrust { has_lost_entries: false, outdated: None, is_outvoted, removed },
+            distrust: Distrust { has_lost_entries: false, outdated: None, differs_from_majority, removed },
             operations: self.operations,
             peers: self.peers,
             deployment: self.deployment,
@@ -312,7 +309,7 @@ impl MemberState {
     /// The state of this machine once its data are set aside, and it begins again without any.
     #[must_use]
     pub fn into_empty(self) -> MemberState {
-        let Deployment { requires_signatures, has_second_name, is_named_by_settings, .. } = self.deployment;
+        let Deployment { requires_signatures, has_db_hard_link, is_named_by_settings, .. } = self.deployment;
         MemberState {
             role: Role::default(),
             identity: Identity::default(),
@@ -321,26 +318,25 @@ impl MemberState {
             peers: Peers::default(),
             deployment: Deployment {
                 requires_signatures: requires_signatures && !planted::is("replacement-forgets-the-secret"),
-                has_second_name,
+                has_db_hard_link,
                 is_named_by_settings,
                 is_named_by_restore: false,
                 rejoin_token: None,
-                allows_takeover: false,
+                allows_conversion: false,
             },
             unreadable: Vec::new(),
         }
     }
 
-    /// The state once a copy of a database and its WAL has replaced the member's own. The copy may be an older state of
-    /// this member, so what is known against the member's log still holds. Peers must not know the directory by its old ID.
+    /// The state once a copy of a database and its WAL has replaced the member's own. The copy may be an older state of this member, so the marks for lost entries and an outdated directory stay. The directory IDs are dropped, so that peers do not recognize the directory by its old ID.
     #[must_use]
     pub fn into_copy(self) -> MemberState {
         let Identity { origin, log_id, began_empty: _, directory_ids: _ } = self.identity;
-        let Distrust { has_lost_entries, outdated, is_outvoted: _, removed: _ } = self.distrust;
+        let Distrust { has_lost_entries, outdated, differs_from_majority: _, removed: _ } = self.distrust;
         MemberState {
             role: self.role,
             identity: Identity { origin, log_id, began_empty: false, directory_ids: None },
-            distrust: Distrust { has_lost_entries, outdated, is_outvoted: false, removed: None },
+            distrust: Distrust { has_lost_entries, outdated, differs_from_majority: false, removed: None },
             operations: Operations { raise: self.operations.raise, ..Operations::default() },
             peers: self.peers,
             deployment: self.deployment,

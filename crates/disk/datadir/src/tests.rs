@@ -276,7 +276,7 @@ fn a_start_removes_the_workspace_that_a_restore_could_not_but_no_directory_of_th
 }
 
 #[test]
-fn what_root_restores_belongs_to_the_user_of_the_service() {
+fn files_restored_by_root_belong_to_the_service_user() {
     if !rustix::process::geteuid().is_root() {
         return;
     }

@@ -1,4 +1,4 @@
-//! The disk as the log sees it: a few calls, so that tests and the simulator can replace the real one.
+//! The file operations that the log needs, as traits, so that tests and the simulator can replace the real disk.
 //!
 //! Every method of [`RealDisk`] is one or two system calls; policy belongs to the callers.
 
@@ -48,7 +48,7 @@ impl Locked {
     /// Locks `file`; `WouldBlock` if another process holds it.
     ///
     /// # Errors
-    /// It is locked already, or the file system cannot lock.
+    /// The file is locked already, or the file system cannot lock.
     pub fn new(file: File) -> io::Result<Locked> {
         match file.try_lock() {
             Ok(()) => Ok(Locked(file)),
@@ -60,8 +60,7 @@ impl Locked {
 
 impl Drop for Locked {
     fn drop(&mut self) {
-        // Closing the file is not enough: a process that was started at this moment still has it open, until it
-        // runs its program. If unlocking fails, closing unlocks a little later.
+        // Closing the file is not enough: a child process that was just forked still has it open, until it calls exec. If unlocking fails, closing unlocks a little later.
         let _ = self.0.unlock();
     }
 }
@@ -107,7 +106,7 @@ pub trait DiskFile: Send + Sync {
     /// Cuts the file, or lengthens it with zeros.
     fn set_len(&self, size: u64) -> io::Result<()>;
 
-    /// The file of the operating system, if this is one and nothing more.
+    /// The underlying file of the operating system, if this is a plain one without a wrapper.
     fn into_file(self: Box<Self>) -> Option<File> {
         None
     }
@@ -132,7 +131,7 @@ pub fn own_as_directory(file: &File, path: &Path) {
     }
     let above = path.parent().and_then(|above| above.metadata().ok());
     if let Some(above) = above.filter(|above| above.uid() != 0) {
-        // A root without this right keeps the file.
+        // If even root may not change the owner, the file stays root's.
         let _ = fchown(file, Some(above.uid()), Some(above.gid()));
     }
 }
@@ -222,7 +221,7 @@ impl DiskFile for File {
     }
 
     fn allocate(&self, size: u64) -> io::Result<()> {
-        // After a failure ext4 keeps the part that it could reserve, which is all that the database had left.
+        // After a failure ext4 keeps the part that it could reserve. That is all the free space, which the database needs, so it is released.
         let before = self.metadata()?.len();
         platform::preallocate(self, size).inspect_err(|_| _ = File::set_len(self, before))
     }

@@ -49,11 +49,9 @@
 //! preallocated, a deleted last segment, and zeroed last records. They are detected only if the database or the
 //! commit index is ahead of the remaining log.
 //!
-//! A batch may have sectors of zeros of its own, and one flipped bit would then make it look torn. Behind such a
-//! batch the next mark is written at once. A sector that cannot be read is damage. A [`LogScrub`] finds damage while
-//! the log is in use.
+//! A batch may itself contain sectors of zeros, and one flipped bit would then make it look torn. So the next mark is written right after such a batch, without waiting for the next one. A sector that cannot be read is damage. A [`LogScrub`] finds damage while the log is in use.
 //!
-//! Ahead of small batches zeros are written and not only reserved, which makes a sync cheaper (`zeros.rs`).
+//! Ahead of small batches, the reserved space is overwritten with zeros, which makes a sync cheaper (`zeros.rs`).
 //!
 //! # Reading while it is written
 //! Raft keeps the end of the log in memory. Older entries, for a follower that is behind, are read back by a
@@ -62,6 +60,9 @@
 //! # Failure
 //! After a failed write, sync or rename the state of the disk is unknown, so the [`Wal`] refuses every
 //! further call and the member stops. A restart reads what is on the disk.
+//!
+//! # Terms
+//! *Behind* a record or an index always means later in the log. The *head* of a segment is its first records, and the *tail* of the log is its end. A *reservation* is the record with the length that is reserved for a segment's file. `planted::is` enables a deliberate bug, in test builds only.
 //!
 //! # Left out
 //! The crate has no thread: the owner calls [`Wal::prepare`] between batches.

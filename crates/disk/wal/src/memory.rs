@@ -14,6 +14,7 @@ type Contents = Arc<Mutex<Vec<u8>>>;
 pub(crate) struct MemoryDisk {
     files: Mutex<BTreeMap<PathBuf, Contents>>,
     locked: Arc<AtomicBool>,
+    /// Whether reserving space fails, as on a nearly full disk.
     scarce: Arc<AtomicBool>,
     /// The error that reads return, unless it is 0.
     read_error: Arc<AtomicI32>,
@@ -30,6 +31,16 @@ impl MemoryDisk {
     #[cfg(test)]
     pub(crate) fn refuse_files(&self, errno: Option<i32>) {
         *self.shortage.lock().expect("no user of the disk panics while it holds it") = errno;
+    }
+
+    fn file(&self, contents: Contents) -> Box<dyn DiskFile> {
+        Box::new(MemoryFile {
+            contents,
+            scarce: self.scarce.clone(),
+            read_error: self.read_error.clone(),
+            write_error: self.write_error.clone(),
+            bytes_read: self.bytes_read.clone(),
+        })
     }
 
     fn check_files(&self) -> io::Result<()> {
@@ -78,8 +89,16 @@ impl MemoryDisk {
     }
 }
 
-struct MemoryFile(Contents, Arc<AtomicBool>, Arc<AtomicI32>, Arc<AtomicUsize>, Arc<AtomicI32>);
+/// An open file. It shares all fields except `contents` with its [`MemoryDisk`].
+struct MemoryFile {
+    contents: Contents,
+    scarce: Arc<AtomicBool>,
+    read_error: Arc<AtomicI32>,
+    write_error: Arc<AtomicI32>,
+    bytes_read: Arc<AtomicUsize>,
+}
 
+/// The lock on the disk's directory.
 struct Claim(Arc<AtomicBool>);
 
 impl Guard for Claim {}
@@ -109,26 +128,14 @@ impl Disk for MemoryDisk {
         }
         let contents = Contents::default();
         files.insert(path.into(), contents.clone());
-        Ok(Box::new(MemoryFile(
-            contents,
-            self.scarce.clone(),
-            self.read_error.clone(),
-            self.bytes_read.clone(),
-            self.write_error.clone(),
-        )))
+        Ok(self.file(contents))
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         self.check_files()?;
         let files = self.files.lock().expect("no user of the disk panics while it holds it");
         let contents = files.get(path).ok_or(io::ErrorKind::NotFound)?;
-        Ok(Box::new(MemoryFile(
-            contents.clone(),
-            self.scarce.clone(),
-            self.read_error.clone(),
-            self.bytes_read.clone(),
-            self.write_error.clone(),
-        )))
+        Ok(self.file(contents.clone()))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -161,26 +168,26 @@ impl Disk for MemoryDisk {
 
 impl DiskFile for MemoryFile {
     fn size(&self) -> io::Result<u64> {
-        Ok(self.0.lock().expect("no user of the disk panics while it holds it").len() as u64)
+        Ok(self.contents.lock().expect("no user of the disk panics while it holds it").len() as u64)
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        if let errno @ 1.. = self.2.load(Ordering::SeqCst) {
+        if let errno @ 1.. = self.read_error.load(Ordering::SeqCst) {
             return Err(io::Error::from_raw_os_error(errno));
         }
-        let data = self.0.lock().expect("no user of the disk panics while it holds it");
+        let data = self.contents.lock().expect("no user of the disk panics while it holds it");
         let from = offset as usize;
         let bytes = data.get(from..from + buf.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
         buf.copy_from_slice(bytes);
-        self.3.fetch_add(buf.len(), Ordering::SeqCst);
+        self.bytes_read.fetch_add(buf.len(), Ordering::SeqCst);
         Ok(())
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
-        if let errno @ 1.. = self.4.load(Ordering::SeqCst) {
+        if let errno @ 1.. = self.write_error.load(Ordering::SeqCst) {
             return Err(io::Error::from_raw_os_error(errno));
         }
-        let mut data = self.0.lock().expect("no user of the disk panics while it holds it");
+        let mut data = self.contents.lock().expect("no user of the disk panics while it holds it");
         let to = offset as usize + buf.len();
         if data.len() < to {
             data.resize(to, 0);
@@ -194,17 +201,17 @@ impl DiskFile for MemoryFile {
     }
 
     fn allocate(&self, size: u64) -> io::Result<()> {
-        if self.1.load(Ordering::SeqCst) {
+        if self.scarce.load(Ordering::SeqCst) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let mut data = self.0.lock().expect("no user of the disk panics while it holds it");
+        let mut data = self.contents.lock().expect("no user of the disk panics while it holds it");
         let size = data.len().max(size as usize);
         data.resize(size, 0);
         Ok(())
     }
 
     fn set_len(&self, size: u64) -> io::Result<()> {
-        self.0.lock().expect("no user of the disk panics while it holds it").resize(size as usize, 0);
+        self.contents.lock().expect("no user of the disk panics while it holds it").resize(size as usize, 0);
         Ok(())
     }
 

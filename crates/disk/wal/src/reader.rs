@@ -1,9 +1,6 @@
 //! Reads the log while it is being written, for followers that need entries older than those in memory.
 //!
-//! A later entry with the same index overwrites an earlier one, so only the last version counts. The reader
-//! scans the durable part of the log once and keeps one offset for about every [`STRIDE`] bytes: a run. An
-//! entry that overwrites another begins a new run and removes the runs from its index on. So the remaining
-//! runs, in order, are the current log.
+//! A later entry with the same index overwrites an earlier one, so only the last version counts. The reader scans the durable part of the log once, and divides it into *runs* of about [`STRIDE`] bytes, whose offsets it keeps. An entry that overwrites another begins a new run and removes the runs from its index on. So the remaining runs, in order, are the current log.
 //!
 //! ```text
 //!   written:   1 2 3 4 5 │ 4' 5' 6' │ 7' …          runs: 1 at ▲, 4 at △
@@ -133,7 +130,7 @@ impl LogReader {
         bytes: usize,
     ) -> Result<Option<(Term, Vec<Entry>)>, WalError> {
         let mut map = self.map.lock().unwrap_or_else(PoisonError::into_inner);
-        // A read that fails or panics may leave the map inconsistent with its scan, so it is dropped then.
+        // A read that fails or panics may leave the map inconsistent with its scan. The map is taken out, so that it is dropped in that case.
         let mut known = std::mem::take(&mut *map);
         let result = loop {
             let view = self.view();
@@ -180,7 +177,7 @@ impl LogReader {
         }
         let oldest = view.segments[0].seq;
         map.forget_before(oldest);
-        // The scan began after the needed segment, or stopped in one that was removed.
+        // The scan must start over if it began after the needed segment, or stopped in one that was removed.
         let useless = |walk: &Walk| walk.began > needed[0].seq || walk.seq < oldest;
         if map.walk.as_ref().is_none_or(useless) {
             *map = Map::beginning_at(needed[0]);
@@ -233,6 +230,7 @@ impl LogReader {
         Ok(())
     }
 
+    /// Reads the requested entries from the runs in `map`.
     fn collect(
         &self,
         map: &Map,
@@ -255,7 +253,7 @@ impl LogReader {
             at += 1;
             let end = map.runs.get(at).map_or(Index(u64::MAX), |next| next.first);
             let (file, path, size) = self.open(view, run.seq)?;
-            // The reader would read ahead many times the length of a run.
+            // The read is limited to this run, since the reader would otherwise read ahead many times its length.
             let size = map
                 .runs
                 .get(at)

@@ -114,8 +114,7 @@ impl Encoder {
     }
 }
 
-/// The data of a mark: its offset, and a checksum over segment, offset and chain. So a copy of a mark
-/// elsewhere, such as in a log that was stored as a value, is not taken for one.
+/// The data of a mark: its offset, and a checksum over segment, offset and chain. So a copy of a mark elsewhere, such as in a WAL that a client has stored as a value, is not mistaken for one.
 pub(crate) fn mark_proof(crc: u32, seq: u64, offset: u64) -> [u8; 8] {
     let mut proof = [0; 8];
     proof[..4].copy_from_slice(&(offset as u32).to_le_bytes());

@@ -16,7 +16,7 @@ use crate::error::WalError;
 use crate::record::{self, FRAME, Kind};
 use crate::replay::Replay;
 use crate::segment::{Reader, SegmentName, Step};
-use crate::torn::{self, Verdict};
+use crate::torn::{self, BadRecord};
 
 /// The contents of the log.
 #[derive(Clone, Debug, PartialEq)]
@@ -34,7 +34,7 @@ pub struct Recovered {
     pub begins_after: Index,
     /// The log after `begins_after`: contiguous, with terms that never decrease.
     pub entries: Vec<Entry>,
-    /// The last request up to the requested index, if the segments that were read show it.
+    /// The last normal entry with data up to the requested index, if the segments that were read contain one.
     pub last_request: Option<Entry>,
     /// The terms of all entries in the segments that were read, for [`raft::Raft::compare_logs`].
     pub history: History,
@@ -59,7 +59,7 @@ pub(crate) struct Tail {
     pub(crate) offset: u64,
     pub(crate) crc: u32,
     pub(crate) last: Index,
-    /// The length of the file, unless the segment records one already.
+    /// The length of the file, if the segment has no reservation record yet.
     pub(crate) unrecorded: Option<u64>,
 }
 
@@ -151,7 +151,7 @@ fn recover_last(
     }
     let mut repaired = None;
     if let Some(reason) = bad {
-        if let Verdict::Damaged(reason) = torn::judge(&mut reader, name.seq, last_mark.is_some())? {
+        if let BadRecord::Damaged(reason) = torn::classify(&mut reader, name.seq, last_mark.is_some())? {
             return Err(damaged(offset, reason));
         }
         // A tail that looks torn is not cut below the database's index or the commit index.
@@ -184,14 +184,14 @@ fn recover_last(
     Ok((recovered, tail))
 }
 
-/// What is known of a segment at its end.
+/// What reading a segment to its end has found.
 #[derive(Default)]
 struct End {
-    /// The reason why it ends with a bad record, if it does.
+    /// If the segment ends with a bad record, the reason why that record is bad.
     bad: Option<String>,
-    /// The offset of its last mark.
+    /// The offset of the segment's last mark.
     last_mark: Option<u64>,
-    /// The length that was recorded for its file, or zero.
+    /// The file length in the segment's last reservation record, or zero.
     reserved: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Applies records in the order of writing and keeps the state of the log.
+//! Replays the records of the WAL in the order of writing, and so rebuilds the entries and the hard state.
 //!
 //! An entry that overwrites another also removes all entries behind it. So no record is skipped: an entry
 //! below the requested index still truncates the log, or entries that a new leader had removed would come
@@ -71,7 +71,7 @@ impl Replay {
         Replay { keep: false, ..Replay::new(Index(0), last) }
     }
 
-    /// Applies one record; the error says why it cannot follow those before it.
+    /// Applies one record. The error explains why the record cannot follow those before it.
     pub(crate) fn apply(&mut self, kind: Kind, data: &[u8]) -> Result<(), String> {
         match kind {
             Kind::Crc => Ok(()),
@@ -229,8 +229,7 @@ impl Replay {
         Ok(())
     }
 
-    /// The hard state after recovery. A torn batch may have kept the entries of a new term and lost the hard
-    /// state behind them. No vote of that term was acknowledged then, so it has none.
+    /// The hard state after recovery. A torn batch may have kept the entries of a new term and lost the hard state behind them. No vote of that term was sent then, so the result has the new term and no vote.
     pub(crate) fn final_state(&self) -> HardState {
         let last_term = self.terms.back().map_or(Term(0), |&(_, term)| term);
         if last_term > self.state.term {

@@ -11,7 +11,7 @@ use crate::segment::{Reader, SegmentName, Step};
 /// One pass over the segments that a log has when the pass begins.
 pub struct LogScrub {
     log: LogReader,
-    /// The segments that are not begun yet, the oldest last.
+    /// The segments that this pass has not begun yet, the oldest last.
     waiting: Vec<SegmentName>,
     current: Option<Position>,
     /// The number of the segment after the last one that was checked, and the checksum with which it must begin.
@@ -45,7 +45,7 @@ impl LogReader {
                 reason: format!("the file was {what}"),
             })
         };
-        // The writer names a segment before it adds it to the view, and deletes it after it has removed it from there.
+        // The writer creates a segment's file before it adds the segment to the view, and deletes the file after removing the segment. So a segment that is in the view both before and after the listing must be listed.
         let view = self.view();
         let listed = list_segments(&*self.disk, &self.dir)?;
         let kept = self.view().segments;

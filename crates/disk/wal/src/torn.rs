@@ -15,15 +15,14 @@ use crate::segment::{Reader, SECTOR};
 
 /// The kind of the first bad record in the last segment.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum BadRecord {
     /// Sectors of the last batch are missing; nothing in it was acknowledged.
     Torn,
     /// Anything else, and the reason.
     Damaged(String),
 }
 
-/// Whether one flipped bit could make this batch, written at `offset`, look torn: its part of a sector has at most
-/// one bit set, or a sector ends with what may be a frame of one bit.
+/// Whether one flipped bit could make this batch, written at `offset`, look torn. That is so if the batch's part of some sector has at most one bit set, or if a sector ends with eight bytes that could be a frame with one bit set.
 pub(crate) fn could_look_torn(batch: &[u8], offset: u64) -> bool {
     let has_two_bits = |bytes: &[u8]| {
         let mut bits = 0;
@@ -35,22 +34,22 @@ pub(crate) fn could_look_torn(batch: &[u8], offset: u64) -> bool {
     let is_one_bit = |frame: &[u8; FRAME]| u64::from_le_bytes(*frame).is_power_of_two();
     let (first, rest) = batch.split_at(batch.len().min((SECTOR - offset % SECTOR) as usize));
     let sectors = || std::iter::once(first).chain(rest.chunks(SECTOR as usize));
-    // The end of the batch is no frame.
+    // The last sector is skipped, since a batch never ends with a frame.
     !sectors().all(has_two_bits) || sectors().rev().skip(1).filter_map(<[u8]>::last_chunk).any(is_one_bit)
 }
 
 /// Classifies the bad record at which `reader` stopped, in the last segment, whose number is `seq`. `marked`
 /// is false for segments written by etcd, whose batches have no marks.
-pub(crate) fn judge(reader: &mut Reader<'_>, seq: u64, marked: bool) -> Result<Verdict, WalError> {
+pub(crate) fn classify(reader: &mut Reader<'_>, seq: u64, marked: bool) -> Result<BadRecord, WalError> {
     if let Err(reason) = explained_by_missing_sectors(reader)? {
-        return Ok(Verdict::Damaged(reason));
+        return Ok(BadRecord::Damaged(reason));
     }
     let (mark, record) = find_records_behind(reader, seq)?;
     if let Some(offset) = mark {
         let reason = format!(
             "the record is unreadable, although it had been synced before the later write at byte {offset}"
         );
-        return Ok(Verdict::Damaged(reason));
+        return Ok(BadRecord::Damaged(reason));
     }
     // Without marks a valid record further on may belong to the same torn batch or to a later one.
     if let (false, Some(offset)) = (marked, record) {
@@ -58,9 +57,9 @@ pub(crate) fn judge(reader: &mut Reader<'_>, seq: u64, marked: bool) -> Result<V
             "the record is unreadable, but a valid record follows at byte {offset}; if etcd was stopped by \
              a power loss, start etcd once so that it repairs its WAL"
         );
-        return Ok(Verdict::Damaged(reason));
+        return Ok(BadRecord::Damaged(reason));
     }
-    Ok(Verdict::Torn)
+    Ok(BadRecord::Torn)
 }
 
 /// Whether missing sectors explain the bad record at the reader's position; if not, the reason why it is bad.
@@ -122,8 +121,7 @@ fn is_missing(reader: &mut Reader<'_>, from: u64) -> Result<bool, WalError> {
     Ok(reader.bytes(from, to - from)?.iter().all(|&b| b == 0))
 }
 
-/// Whether the few bytes from `body` to the end of the file are a record with data. Then its frame is damaged, and
-/// the file was not cut.
+/// Whether the few bytes from `body` to the end of the file are a complete record with data. If so, the record's frame is damaged, and the file was not truncated.
 fn is_whole_record(reader: &mut Reader<'_>, body: u64) -> Result<bool, WalError> {
     let rest = reader.bytes(body, reader.size - body)?;
     let has_data =
@@ -174,6 +172,7 @@ fn is_mark(reader: &mut Reader<'_>, at: u64, header: Header, seq: u64) -> Result
     Ok(fits && reader.bytes(data_at, proof.len() as u64)? == proof)
 }
 
+/// Whether the record at `at` is valid, and continues the checksum chain `crc`.
 fn continues(reader: &mut Reader<'_>, crc: u32, at: u64) -> Result<bool, WalError> {
     let Some((header, next)) = header_at(reader, at)? else { return Ok(false) };
     let data_at = at + (FRAME + header.data_at) as u64;

@@ -42,7 +42,7 @@ pub struct Wal {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     options: Options,
-    /// The segments that stay although nothing needs them.
+    /// The number of segments that are retained even if the database does not need them: see [`Wal::keep`].
     kept: usize,
     metadata: Vec<u8>,
     /// The last hard state. Every segment begins with it, so that reading can start at any of them.
@@ -58,7 +58,7 @@ pub struct Wal {
     last_batch: u64,
     /// The zeros written behind `offset`.
     zeros: ZerosAhead,
-    /// The end of the last mark. A batch right behind it needs no other.
+    /// The end of the mark in the segment's head. A batch that begins there needs no mark of its own.
     marked_at: u64,
     /// Whether the last batch needs a mark behind it, because damage to it could look like a torn write.
     needs_mark: bool,
@@ -228,7 +228,7 @@ impl Wal {
             self.encoder.entry(entry);
             self.last = entry.index;
         }
-        // A hard state of term 0 is not written: etcd's readers take it for damage.
+        // A hard state of term 0 is not written: etcd's readers treat it as damage.
         if let Some(&state) = hard_state.filter(|state| state.term.0 > 0) {
             self.encoder.state(&state);
             self.state = state;
@@ -338,7 +338,7 @@ impl Wal {
         self.tail.write_at(&mark.buf, self.offset)
     }
 
-    /// Keeps so many bytes of the log beside what is needed, for backups.
+    /// Retains at least this many bytes of the log for backups, even if the database no longer needs them.
     pub fn keep(&mut self, bytes: u64) {
         self.kept = usize::try_from(bytes.div_ceil(self.options.segment_bytes)).unwrap_or(usize::MAX);
     }
@@ -364,7 +364,7 @@ impl Wal {
             let path = name.path(&self.dir);
             let file = match self.disk.open(&path) {
                 Ok(file) => Some(file),
-                // Then its space is freed at once, by this thread.
+                // Without an open handle, the removal frees the space at once, on this thread.
                 Err(source) if is_temporary(&source) => None,
                 Err(source) => return self.poisoned(WalError::Io { doing: "open", path, source }),
             };
@@ -410,7 +410,7 @@ impl Wal {
         self.size() - older as u64 * self.options.segment_bytes
     }
 
-    /// The index to [release](Wal::release_to) so that the log has at most `bytes`, or two segments. None if it has no more.
+    /// The index to [release](Wal::release_to) so that the log has at most `bytes`, but at least two segments. `None` if the log is within that limit.
     pub fn excess(&self, bytes: u64) -> Option<Index> {
         let allowed = usize::try_from(bytes / self.options.segment_bytes).unwrap_or(usize::MAX).max(2);
         let surplus = self.segments.len().saturating_sub(allowed.max(self.kept));
@@ -515,7 +515,7 @@ fn write_and_sync(file: &dyn DiskFile, bytes: &[u8], offset: u64) -> Result<(), 
 fn make_next(disk: &dyn Disk, dir: &Path, size: u64) -> Result<Box<dyn DiskFile>, WalError> {
     let path = dir.join(NEXT);
     let created = match disk.create(&path) {
-        // Left by an earlier try.
+        // An earlier attempt has left the file.
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
             disk.remove(&path).map_err(io_error("remove", &path))?;
             disk.create(&path)

@@ -26,7 +26,7 @@ const ZEROS: [u8; PAGE as usize] = [0; PAGE as usize];
 /// The zeros ahead of the end of one segment.
 #[derive(Debug, Default)]
 pub(crate) struct ZerosAhead {
-    /// Offset of their end.
+    /// The offset at which the written zeros end.
     end: u64,
 }
 

@@ -1,7 +1,6 @@
-//! The member's side of scheduled backups: when it may write them, and whether a drill has restored its state.
+//! The member's side of scheduled backups: when it may write them, and whether a restore drill has reproduced its state.
 //!
-//! The writer ([`backup::run`]) has a thread of its own, which can neither make read rounds nor propose entries. It requests both
-//! through [`QuorumRequests`], which the member serves on a shard.
+//! The backup writer ([`backup::run`]) has a thread of its own, which can neither run read rounds nor propose entries. The writer requests both through [`QuorumRequests`], which the member serves on one of its async runtimes.
 
 use std::time::Duration;
 
@@ -29,45 +28,45 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 /// 30 seconds that Kubernetes and the systemd unit allow.
 pub const LAST_UPLOAD: Duration = Duration::from_secs(18);
 
-/// The time that is left afterwards for the last writes. A leader whose backups are failing tries its upload only for so long.
+/// The time that is left after [`LAST_UPLOAD`] for backing up the last writes. If backups are already failing, this shorter limit also replaces [`LAST_UPLOAD`].
 pub const LAST_WRITES: Duration = Duration::from_secs(5);
 
-/// Begins the stop of a member's writer. A leader first writes an increment, so that little is left once it has closed its connections.
+/// Begins to stop the backup writer. A leader first writes an increment, so that little is left to upload once it has closed its connections.
 pub async fn wind_down(host: &impl LocalMember, control: &Control) {
     if host.raft().is_leader() && !has_handed_over(host.engine()) {
         let limit = if control.status().failures == 0 { LAST_UPLOAD } else { LAST_WRITES };
-        // A round needs a quorum, and there is none when all members stop. The writer reports what is missing in the end.
+        // The flush needs a quorum, and may time out when all members stop together. The writer logs what is missing when it exits.
         let _ = clock::timeout(host, limit, control.flush()).await;
     }
     control.wind_down();
 }
 
-/// Lets the writer save the rest and end, once the member acknowledges nothing any more. Its stop has lasted for `elapsed`.
+/// Lets the backup writer save the remaining writes and exit. Call it once the member acknowledges no more writes. `elapsed` is the time since the shutdown began.
 pub fn finish(control: &Control, elapsed: Duration) {
     control.finish(LAST_UPLOAD.saturating_sub(elapsed) + LAST_WRITES);
 }
 
-/// See [`backup::Source::has_handed_over`].
+/// Whether a promoted replica has replaced this cluster. Implements [`backup::Source::has_handed_over`].
 pub fn has_handed_over(engine: &Engine) -> bool {
     engine.shared().cluster.get().lineage.is_replaced()
 }
 
-/// See [`backup::Source::is_outvoted`].
-pub fn is_outvoted(engine: &Engine) -> bool {
+/// Whether this member must write no backups, because its data differs from the majority's.
+pub fn is_diverged(engine: &Engine) -> bool {
     // Planted: outvoted-member-backs-up.
-    engine.status().waits().is_outvoted
-        && !Condition::Outvoted.allows(Action::BackUp)
+    engine.status().waits().differs_from_majority
+        && !Condition::DiffersFromMajority.allows(Action::BackUp)
         && !planted::is("outvoted-member-backs-up")
 }
 
 /// The term in which this member leads, as far as it knows, once it has applied the entries of earlier terms.
 pub fn leading_term(engine: &Engine) -> Option<u64> {
-    // The clocks of leases start when the first entry of its term is applied.
+    // The lessor becomes primary when the leader applies the first entry of its term.
     let raft = engine.status();
-    // The promoted replica may write to the same bucket.
+    // A cluster that was replaced must not write backups, since the promoted replica may use the same bucket.
     (raft.is_leader() && engine.shared().lessor.lock().is_primary() && !has_handed_over(engine))
         .then(|| raft.term())
-        .filter(|_| !is_outvoted(engine))
+        .filter(|_| !is_diverged(engine))
 }
 
 /// The IDs of the other members that are connected.
@@ -76,12 +75,12 @@ pub fn connected_peers(host: &impl MembershipHost) -> Vec<u64> {
     host.cluster().members.keys().copied().filter(is_connected).collect()
 }
 
-/// See [`backup::Source::members`].
+/// The member list, in the form that backups store. Implements [`backup::Source::members`].
 pub fn members(host: &impl MembershipHost) -> Vec<backup::Member> {
     host.cluster().members.values().map(backup::Member::from).collect()
 }
 
-/// See [`backup::Source::should_register`].
+/// Whether the member `id` is a voter that responds and runs Cairn. Implements [`backup::Source::should_register`].
 pub async fn should_register(host: &impl MembershipHost, id: u64) -> bool {
     let cluster = host.cluster();
     let Some(voter) = cluster.members.get(&id).filter(|other| !other.is_learner) else { return false };
@@ -99,12 +98,12 @@ pub(crate) async fn distrust(host: &impl LocalMember, member: u64) {
     if host.cluster().backups == Record::default() {
         return;
     }
-    // An outvoted leader can publish a backup until its writer learns of the verdict.
+    // If this member is the diverged leader, its writer can still publish a backup, so wait until the writer has stopped.
     while member == host.id() && leading_term(host.engine()).is_some() {
         host.sleep(host.settings().heartbeat).await;
     }
     let change = Change::Differs { member, trusted_from: host.raft().committed() + 1 };
-    commit_until_applied(host, Work::Verdict, StateChange::from(&change)).await;
+    commit_until_applied(host, Work::FullBackupRequest, StateChange::from(&change)).await;
 }
 
 /// What the writer needs from a quorum.
@@ -126,7 +125,7 @@ impl QuorumRequests {
         self.request(clock, Request::ReadRound).await && leading_term(engine) == Some(term)
     }
 
-    /// See [`backup::Source::record`].
+    /// Commits a change of the backup record in `term`. Returns true once it is applied. Implements [`backup::Source::record`].
     pub async fn record(&self, clock: &impl Clock, change: Change, term: u64) -> bool {
         self.request(clock, Request::Commit(change, Term(term))).await
     }
@@ -162,8 +161,7 @@ impl QuorumRequests {
     }
 }
 
-/// The hash of the member's own store at the end of `route`, unless that is compacted. Take it before the drill,
-/// which may last longer than the time between two compactions.
+/// The hash of the member's own store at the last revision of `route`, the chain of backups that a drill restores. None if that revision is compacted. Compute the hash before the drill, which may last longer than the time between two compactions.
 pub fn expected_hash(store: &Store, route: &Route) -> Option<HashKv> {
     let revision = route.log.last().map_or(route.full.revision, |part| part.revision);
     store.hash_kv_with(revision, LongValues::Unread).ok()

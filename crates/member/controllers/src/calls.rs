@@ -1,7 +1,7 @@
-//! The HTTP requests that the duties of different members exchange on the peer port.
+//! The HTTP requests that the controllers of different members exchange on the peer port.
 //!
 //! Each file has the functions that send the requests of one subject, and those that respond to them. [`api::access`] has the
-//! paths, and says who may call each.
+//! paths, and defines who may call each.
 
 pub mod applied_members;
 pub mod hashes;
@@ -17,7 +17,7 @@ pub mod versions;
 
 use std::time::Duration;
 
-use api::access::{self, Caller, Policy, Route, Verdict};
+use api::access::{self, Caller, Policy, Route, AccessDecision};
 use bytes::Bytes;
 use go_compat::page::{error, not_allowed};
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
@@ -28,7 +28,7 @@ use crate::{CorruptionHost, IdentityHost, LocalMember, RepairHost};
 
 /// The header with the cluster ID.
 pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
-/// Only Cairn sends it: [`CorruptionHost::first_state`], in requests for hashes and sums.
+/// The header with [`CorruptionHost::first_state`], in requests for hashes and sums. Only Cairn sends it.
 const FIRST_STATE: HeaderName = HeaderName::from_static("x-cairn-restored-state");
 const JSON: &str = "application/json";
 const TEXT: &str = "text/plain";
@@ -69,20 +69,20 @@ pub fn policy(member: &impl LocalMember) -> Policy {
     }
 }
 
-/// The response to a caller whom the table refuses. Every request passes this before [`respond`].
+/// The error response for a caller that [`api::access`] refuses on this route, or None if the caller is allowed. Every request must pass this check before [`respond`].
 pub fn refusal(member: &impl LocalMember, route: Route, caller: Caller) -> Option<Response<Bytes>> {
-    let Verdict::Refuse(reason) = access::decide(route, caller, policy(member)) else { return None };
+    let AccessDecision::Refuse(reason) = access::decide(route, caller, policy(member)) else { return None };
     Some(error(StatusCode::FORBIDDEN, &format!("permission denied: {reason}")))
 }
 
-/// True if members with the settings of this one would refuse its repair, and a new machine with its credentials.
+/// True if this member has no credential that its own access policy accepts for a repair. Members with the same settings would then refuse its repair, and a new machine with its credentials.
 pub fn lacks_credential(host: &impl RepairHost) -> bool {
     let policy = policy(host);
     let own = Caller { is_signed: policy.has_secret, certificate: host.certificate(), is_root: false };
-    access::decide(Route::Repair, own, policy) != Verdict::Serve
+    access::decide(Route::Repair, own, policy) != AccessDecision::Serve
 }
 
-/// Responds to a request of another member. None if its route is not that of a duty.
+/// Responds to a request of another member. None if its route is not that of a controller.
 pub async fn respond(
     host: &impl IdentityHost,
     route: Route,
@@ -100,7 +100,7 @@ pub async fn respond(
         Join | Repair | Suspected | Standbys | Appointment | Promote if method != Method::POST => {
             not_allowed(&Method::POST)
         }
-        // The data of such a member differs without being corrupt.
+        // Members that were restored from different states have different data without being corrupt.
         HashKv | Sums if has_other_first_state(host, request) => {
             let mut refusal =
                 error(StatusCode::PRECONDITION_FAILED, "the members were restored from different states");

@@ -1,7 +1,6 @@
-//! The gate for Cairn's own log entries (`proto/cairnpb/log.proto`).
+//! Checks that all members understand one of Cairn's own log entries (`proto/cairnpb/log.proto`) before it is proposed.
 //!
-//! The cluster version cannot tell Cairn from etcd, or one release from another. So the members are asked before a feature is
-//! switched on. Entries that only continue a feature, such as a floor or the end of a fence, need no gate.
+//! The cluster version does not distinguish Cairn from etcd, or one release from another. So the members are queried before a feature is enabled. Entries that only continue a feature, such as a compaction floor or the end of a fence, need no check.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -16,40 +15,40 @@ use replica::wire;
 use crate::calls::{addressed, keep_history};
 use crate::{MembershipHost, Signing, membership};
 
-/// A group of entries that a member understands or does not.
+/// A group of Cairn's own entries, which a member understands either all or not at all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Capability {
-    /// The identity by which replicas know the cluster.
+    /// The entry that sets the incarnation, the ID by which replicas recognize the cluster.
     Incarnation,
-    /// The steps of a planned promotion.
+    /// The entries of a planned promotion of a replica, which fence the cluster against writes.
     Fence,
-    /// Tenants, floors and kept history.
+    /// The entries for tenants, compaction floors and kept history.
     Tenancy,
 }
 
 impl Capability {
-    /// Whether its entries may be proposed while a member does not respond.
+    /// Whether the entries of this capability may be proposed while a member does not respond.
     fn tolerates_silence(self, cluster: &Cluster) -> bool {
         match self {
-            // A member that skips it is found before a fence.
+            // If the member skips this entry, the check before a fence detects that.
             Capability::Incarnation => true,
             Capability::Fence => false,
-            // The member has shown before that it knows tenants. `cairn status` reports a rule that it lacks.
+            // Once tenancy is on, every member has passed this check before. `cairn status` reports a member that lacks a rule.
             Capability::Tenancy => cluster.tenancy.is_on(),
         }
     }
 }
 
-/// The member that keeps an entry from being proposed, by its name.
+/// The reason why one of Cairn's own entries cannot be proposed. Each variant has the name of the member concerned.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Obstacle {
-    /// It would skip the entry, or stop at it.
+pub enum CapabilityError {
+    /// The member runs etcd, and would skip the entry or stop at it.
     #[error("member {0} runs etcd; switch it to Cairn first")]
-    TooOld(String),
-    /// It might.
+    RunsEtcd(String),
+    /// The member does not respond, so it may run etcd.
     #[error("member {0} does not respond; start it, or remove it from the cluster")]
     Silent(String),
-    /// It or this member has skipped an incarnation.
+    /// The member has another incarnation than this member, because one of the two skipped that entry while it ran etcd.
     #[error(
         "member {0} has missed entries that the promotion of a replica needs, while it ran etcd; \
          replace it first"
@@ -58,7 +57,7 @@ pub enum Obstacle {
 }
 
 /// Checks that all members have a capability, and returns their IDs in order. Call it after a read round.
-pub async fn require_all(host: &impl MembershipHost, capability: Capability) -> Result<Vec<u64>, Obstacle> {
+pub async fn require_all(host: &impl MembershipHost, capability: Capability) -> Result<Vec<u64>, CapabilityError> {
     let cluster = host.cluster();
     let mut checks = Vec::new();
     for other in cluster.members.values() {
@@ -68,30 +67,30 @@ pub async fn require_all(host: &impl MembershipHost, capability: Capability) -> 
     }
     for checked in join_all(checks).await {
         match checked {
-            Err(Obstacle::Silent(_)) if capability.tolerates_silence(&cluster) => {}
+            Err(CapabilityError::Silent(_)) if capability.tolerates_silence(&cluster) => {}
             checked => checked?,
         }
     }
     Ok(cluster.members.keys().copied().collect())
 }
 
-async fn require(host: &impl MembershipHost, other: &Member, capability: Capability) -> Result<(), Obstacle> {
+async fn require(host: &impl MembershipHost, other: &Member, capability: Capability) -> Result<(), CapabilityError> {
     match capability {
         Capability::Incarnation | Capability::Fence => greet(host, other).await,
         Capability::Tenancy => keep_history::request(host, other).await.map(drop),
     }
 }
 
-/// Greets a member as a replica does. Cairn responds with its incarnation.
-async fn greet(host: &impl MembershipHost, other: &Member) -> Result<(), Obstacle> {
+/// Sends the first request of the replica protocol to a member, and checks the incarnation in the response. etcd does not know the request.
+async fn greet(host: &impl MembershipHost, other: &Member) -> Result<(), CapabilityError> {
     let greeting = wire::encode(&wire::Request::default());
     let request = client::post(wire::PATH, "application/octet-stream", greeting);
     let body = probe(host, other, request, host.settings().peer_timeout()).await?;
     let source = wire::decode::<wire::Response>(&body).map(|response| response.source);
     match source.filter(|source| source.id == other.id) {
         Some(source) if source.incarnation == host.cluster().lineage.incarnation => Ok(()),
-        Some(_) => Err(Obstacle::OtherIncarnation(name(other))),
-        None => Err(Obstacle::Silent(name(other))),
+        Some(_) => Err(CapabilityError::OtherIncarnation(name(other))),
+        None => Err(CapabilityError::Silent(name(other))),
     }
 }
 
@@ -101,12 +100,12 @@ pub(crate) async fn probe(
     other: &Member,
     request: Request<Bytes>,
     limit: Duration,
-) -> Result<Bytes, Obstacle> {
+) -> Result<Bytes, CapabilityError> {
     for url in membership::urls_of(host, other) {
         let signed = addressed(other.id, request.clone());
         let refusal = match host.send(&url, signed, Signing::Signed, limit).await {
             Ok(response) if response.status() == StatusCode::OK => return Ok(response.into_body()),
-            // It has not proved the secret. Its response to an unsigned request shows why.
+            // The member has not proved that it has the cluster secret. Its response to an unsigned request shows whether it runs etcd.
             Err(ClientError::Io(error)) if error.kind() == ErrorKind::PermissionDenied => {
                 host.send(&url, request.clone(), Signing::Unsigned, limit).await
             }
@@ -115,10 +114,10 @@ pub(crate) async fn probe(
         if let Ok(StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED) =
             refusal.map(|refusal| refusal.status())
         {
-            return Err(Obstacle::TooOld(name(other)));
+            return Err(CapabilityError::RunsEtcd(name(other)));
         }
     }
-    Err(Obstacle::Silent(name(other)))
+    Err(CapabilityError::Silent(name(other)))
 }
 
 /// The name of a member, or its ID before its first start.

@@ -1,4 +1,4 @@
-//! Compaction: its schedule, the removal of compacted rows, and the quota that it makes room in.
+//! Compaction: its schedule, the removal of compacted rows, and the monitoring of the storage quota.
 
 pub mod auto_compaction;
 pub mod compactor;
@@ -11,17 +11,17 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::LocalMember;
-use crate::capabilities::Obstacle;
+use crate::capabilities::CapabilityError;
 
-/// What compaction needs.
+/// What the compaction controllers need from the member.
 pub trait CompactionHost: LocalMember {
     /// The progress of the compactor.
     fn compaction(&self) -> &CompactionProgress;
 
-    /// The newest revision in the stored map of times since which the cluster has run for so long.
+    /// The newest revision that was current at least `ago` of cluster uptime ago, according to the stored time index.
     fn revision_ago(&self, ago: Duration) -> Option<i64>;
 
-    /// Notes for that map that the member has applied all that an earlier process has acknowledged.
+    /// Notifies the time index that the member has applied all writes that it acknowledged before its restart.
     fn note_caught_up(&self) {}
 
     /// Whether the database counts as full whatever its size, so that the alarm `NOSPACE` stays.
@@ -29,7 +29,7 @@ pub trait CompactionHost: LocalMember {
         false
     }
 
-    /// What the process lacks for its kept history beside the quota, as the predicate of a sentence.
+    /// The resource other than the quota that this process is too short of to keep history, if any. The text continues a sentence that begins with the member's name.
     fn shortage(&self) -> impl Future<Output = Option<&'static str>> {
         async { None }
     }
@@ -44,9 +44,9 @@ pub trait CompactionHost: LocalMember {
 pub struct CompactionProgress {
     /// All versions below this revision are removed.
     finished: watch::Sender<i64>,
-    /// Locked during a step, and during an install.
+    /// Locked during a step of the compactor, and during the installation of a snapshot.
     step: Mutex<()>,
-    obstacle: Mutex<Option<Obstacle>>,
+    obstacle: Mutex<Option<CapabilityError>>,
 }
 
 impl Default for CompactionProgress {
@@ -62,11 +62,11 @@ impl CompactionProgress {
     }
 
     /// Why this member's `--keep-history` is not in effect.
-    pub fn obstacle(&self) -> Option<Obstacle> {
+    pub fn obstacle(&self) -> Option<CapabilityError> {
         self.obstacle.lock().clone()
     }
 
-    /// Notes that all versions below `revision` are removed; true if that is new.
+    /// Records that all versions below `revision` are removed. Returns true if that was not recorded before.
     fn finish(&self, revision: i64) -> bool {
         self.finished.send_if_modified(|finished| {
             let is_new = *finished < revision;

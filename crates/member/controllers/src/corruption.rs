@@ -6,7 +6,7 @@
 //! | periodic | every `--corrupt-check-time` | the leader | the alarm `CORRUPT` |
 //! | of compactions | every `--compact-hash-check-time`, unless the gate `CompactHashCheck` is off | the leader | the alarm `CORRUPT` |
 //! | of sums | every five seconds | the leader | the alarm `CORRUPT` |
-//! | of its own standing | after each start, and when another check names the member | every member | no alarm: see `standing` |
+//! | of its own consistency | after each start, and when another check names the member | every member | no alarm: see `consistency_status` |
 //!
 //! The first two hash the whole store on every member when they run. The third compares the hashes that each member made at
 //! its last compactions: the compactor hashes the history that it is about to compact, so a member that compacts every five
@@ -17,10 +17,7 @@
 //! Two members differ only if their hashes contradict each other ([`HashKv::contradicts`]), which hashes of one history never
 //! do, whenever they are taken. So no comparison is repeated to confirm it.
 //!
-//! A majority decides which members are damaged (`verdict`). If one check leaves no majority, the others run too, and a
-//! difference that still names no member raises the alarm for member 0. While an alarm is raised the leader repeats all
-//! checks, and ends the alarm when its cause is gone (`causes`). Data that are in dispute are not copied (`copies`).
-//! While the member lists differ, a majority proves nothing (`member_lists`).
+//! A majority decides which members are damaged (`findings`). If one check leaves no majority, the other checks run too, and a difference that still names no member raises the alarm for member ID 0. While an alarm is raised, the leader repeats all checks, and clears the alarm when its cause is gone (`causes`). Data that may be damaged is not copied to other members (`copies`). While the member lists differ, a majority proves nothing (`member_lists`).
 //!
 //! A lone member hashes too, since HashKV responds for a compacted revision with the hash taken when it was compacted, as etcd does.
 //! Hashing that took more than 50 ms pauses for twenty times as long as it took, so that no client can keep a disk busy by
@@ -30,8 +27,8 @@ mod causes;
 pub mod copies;
 pub(crate) mod member_lists;
 mod peer_hashes;
-pub(crate) mod standing;
-mod verdict;
+pub(crate) mod consistency_status;
+mod findings;
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -46,28 +43,27 @@ use parking_lot::Mutex;
 use self::causes::Causes;
 pub use self::peer_hashes::hash_at;
 use self::peer_hashes::{PeerHash, request_hashes, request_sums};
-pub use self::standing::{Standing, standing, suspect};
-use self::verdict::{Findings, Ids, OwnHashes, UNKNOWN_MEMBER};
+pub use self::consistency_status::{ConsistencyStatus, consistency_status, suspect};
+use self::findings::{Findings, Ids, OwnHashes, UNKNOWN_MEMBER};
 use crate::calls::hashes::HashError;
 use crate::local::{alarmed_members, set_alarm};
 use crate::{LocalMember, RepairHost, Transport, repair};
 
-/// The time before members that did not respond are asked again.
+/// The delay before a request for a hash is retried.
 const RETRY: Duration = Duration::from_millis(250);
 
-/// A comparison of all data is followed by a pause this many times as long, if it is repeated because of an alarm.
+/// While an alarm repeats the comparison of all data, each comparison is followed by a pause of this many times its duration.
 const PAUSE_FACTOR: u32 = 4;
 
 /// What the comparison of members needs.
 pub trait CorruptionHost: LocalMember + Transport {
-    /// Hashes the store at a revision, where 0 is the current one. It treats values as [`long_values`] says,
-    /// and must not block the caller.
+    /// Hashes the store at a revision, where 0 is the current one. [`long_values`] decides whether long values are read. The call must not block the caller.
     fn hash_kv(&self, revision: i64) -> impl Future<Output = Result<HashKv, ReadError>>;
 
     /// The state with which this member's log began, if it is known. Members that began with different ones are not compared.
     fn first_state(&self) -> Option<HeaderValue>;
 
-    /// Whether a peer may still have its data from before a restore. It is not compared either.
+    /// Whether a peer may still have its data from before a restore. Such a peer is not compared.
     fn is_unconfirmed(&self, _id: u64) -> bool {
         false
     }
@@ -96,7 +92,7 @@ enum ComparisonError {
     NoReadRound(#[from] engine::Error),
 }
 
-/// Runs the periodic checks while this member leads, and those of its own standing. Never returns.
+/// Runs the periodic checks while this member leads, and the check of its own consistency in any role. Never returns.
 pub(crate) async fn monitor(host: &impl RepairHost) {
     let monitor = Monitor { host, causes: Mutex::default() };
     tokio::join!(
@@ -104,11 +100,11 @@ pub(crate) async fn monitor(host: &impl RepairHost) {
         monitor.check_compactions(),
         monitor.check_sums(),
         member_lists::monitor(host),
-        standing::monitor(host)
+        consistency_status::monitor(host)
     );
 }
 
-/// The checks of one member, which raise and end the alarm.
+/// The leader's checks, which raise and clear the alarm `CORRUPT`.
 struct Monitor<'a, H> {
     host: &'a H,
     causes: Mutex<Causes>,
@@ -133,7 +129,7 @@ impl<H: RepairHost> Monitor<'_, H> {
                     continue;
                 }
                 findings = findings.and(compare_sums(host).await);
-                // A leader that is damaged during the check differs only from itself, until it is compared again.
+                // If the leader was damaged during the check, only its own two hashes differ. Another comparison shows the majority.
                 if damaged(host, &findings).contains(&UNKNOWN_MEMBER) {
                     findings = findings.and(compare_all(host).await);
                 }
@@ -160,8 +156,7 @@ impl<H: RepairHost> Monitor<'_, H> {
         }
     }
 
-    /// Compares the sums, and all data if these leave no majority, an alarm is raised, or the check before a snapshot has found a
-    /// difference.
+    /// Periodically compares the sums. Also compares all data if the sums leave no majority, if an alarm is raised, or if the check before a snapshot has found a difference.
     async fn check_sums(&self) {
         let host = self.host;
         let mut pause_ends = host.now();
@@ -199,14 +194,14 @@ impl<H: RepairHost> Monitor<'_, H> {
         let host = self.host;
         let mut named = &damaged(host, findings) - &raised(host);
         if !named.is_empty() && matches!(member_lists::compare(host).await, Ok(Some(_))) {
-            // One alarm is enough to stop the writes.
+            // The member lists differ, so no member can be named. One alarm is enough to stop the writes.
             named = Ids::from_iter(raised(host).is_empty().then_some(UNKNOWN_MEMBER));
         }
         for id in named {
             if raised(host).contains(&id) {
                 continue;
             }
-            // If writes are refused already, an alarm that names the member is better: it ends with the member's removal.
+            // If the alarm for member 0 refuses writes already, the member is named even during its repair, because that alarm is cleared by the member's removal.
             if repair::is_expected(host, id).await && !raised(host).contains(&UNKNOWN_MEMBER) {
                 tracing::warn!(
                     "member-id" = format!("{id:x}"),
@@ -224,7 +219,7 @@ impl<H: RepairHost> Monitor<'_, H> {
             self.set_alarm(id, AlarmAction::Activate).await;
         }
         self.causes.lock().note(&raised(host), findings);
-        standing::notify(host, &damaged(host, findings)).await;
+        consistency_status::notify(host, &damaged(host, findings)).await;
     }
 
     async fn end_alarms(&self, findings: &Findings) {
@@ -246,8 +241,7 @@ impl<H: RepairHost> Monitor<'_, H> {
     }
 }
 
-/// A comparison needs only the checksums of long values, whose damage the scrub finds. During an alarm it decides
-/// which data a repair discards, so a member must show that it can read its own.
+/// Whether a hash reads long values. Normally their stored checksums are enough, since the scrub finds damage in the values. During an alarm, the comparison decides whose data a repair discards, so a member must show that it can read its own.
 pub fn long_values(host: &impl LocalMember) -> LongValues {
     if raised(host).is_empty() { LongValues::Unread } else { LongValues::Read }
 }
@@ -257,7 +251,7 @@ pub(crate) fn raised(host: &impl LocalMember) -> Ids {
     alarmed_members(host, AlarmType::Corrupt).into_iter().collect()
 }
 
-/// The verdict, without members that were removed while they were compared.
+/// The members that `findings` show to be damaged, without those that were removed during the comparison.
 fn damaged(host: &impl CorruptionHost, findings: &Findings) -> Ids {
     let cluster = host.cluster();
     // Planted: alarm-trusts-the-leader.
@@ -302,8 +296,7 @@ async fn compare_compaction(host: &impl CorruptionHost, hash: &HashKv) -> Findin
     Findings::of_compaction(host.id(), hash, &request_hashes(host, hash.revision).await)
 }
 
-/// Compares the compactions above `checked` from the latest to the oldest, until one differs or has the hashes of all
-/// members. That one is the new `checked` if all are equal.
+/// Compares the hashes of the compactions above the revision `checked`, from the latest to the oldest. Stops at a compaction whose hashes differ, or for which all members have the same hash. In the second case, `checked` moves to that compaction.
 async fn compare_new_compactions(host: &impl CorruptionHost, checked: &mut i64) -> Findings {
     let members: Vec<u64> = host.cluster().members.keys().copied().collect();
     let mut hashes = host.store().compacted_hashes();
@@ -340,16 +333,16 @@ pub(crate) async fn initial(host: &impl CorruptionHost) -> Result<(), InitialChe
     let hash = hash_at(host, 0).await;
     let (hash, _) = hash.map_err(|error| InitialCheckError::Unreadable(host.id(), error))?;
     let deadline = host.now() + timeout;
-    let (responses, is_in_doubt) = loop {
+    let (responses, is_undecided) = loop {
         let (responses, sums) = tokio::join!(request_hashes(host, hash.revision), compare_sums(host));
-        // This member may be behind, so only equal revisions are compared, as those of a compaction are.
+        // This member may be behind, so a peer's higher revision is no difference. The comparison for compactions has that rule.
         let findings = Findings::of_compaction(host.id(), &hash, &responses).and(sums);
-        let is_in_doubt = findings.is_in_doubt(host.id(), &host.cluster().voters());
+        let is_undecided = findings.is_undecided(host.id(), &host.cluster().voters());
         // Members that start at the same time cannot respond yet, and may have the same data as this one.
         let may_still_respond =
             responses.iter().any(|other| matches!(other.response, Err(HashError::Failed(_))));
-        if !is_in_doubt || !may_still_respond || host.now() > deadline {
-            break (responses, is_in_doubt);
+        if !is_undecided || !may_still_respond || host.now() > deadline {
+            break (responses, is_undecided);
         }
         host.sleep(RETRY).await;
     };
@@ -379,7 +372,7 @@ pub(crate) async fn initial(host: &impl CorruptionHost) -> Result<(), InitialChe
             "{message}"
         );
     }
-    if is_in_doubt {
+    if is_undecided {
         return Err(InitialCheckError::Inconsistent(host.id()));
     }
     tracing::info!("local-member-id" = id, "initial corruption checking passed; no corruption");

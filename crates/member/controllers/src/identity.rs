@@ -1,7 +1,7 @@
-//! Decides whether a peer has this member's log, and whether this member has its cluster's.
+//! Decides whether a peer's log has the same history as this member's, and whether this member's log is that of its cluster.
 //!
 //! The IDs of a cluster and its members follow from flags. A restore, an emptied directory and a clone all keep them, and Raft
-//! cannot tell these from the member. So members present three more things, which [`decide`] compares:
+//! cannot distinguish these from the real member. So members present three more things, which [`decide`] compares:
 //!
 //! | what | identifies | detects |
 //! |---|---|---|
@@ -9,11 +9,9 @@
 //! | the [`DirectoryIds`] | a data directory, from its creation on | an emptied disk, the disk of an earlier cluster |
 //! | a random number | the process | a clone |
 //!
-//! etcd presents no origin. A restored member admits such a peer only if it was added after the restore, or
-//! once a probe has shown that it was restored too. A disk that was only rolled back is admitted, and Raft recovers its entries
-//! ([`crate::leadership::lost_entries`]).
+//! etcd presents no origin. A restored member calls the peers that were restored with it *unconfirmed*, until they present its origin or a probe shows that they were restored too. It admits a peer without an origin only if that peer is confirmed, or was added after the restore. A disk that was only rolled back is admitted, and Raft recovers its entries ([`crate::leadership::lost_entries`]).
 //!
-//! [`Identity`] is what a member has learned. Neither it nor the table does any I/O. These modules bring the evidence:
+//! [`Identity`] holds what a member has learned. Neither it nor [`decide`] does any I/O. These modules gather the evidence:
 //!
 //! | module | looks for |
 //! |---|---|
@@ -35,13 +33,13 @@
 //!   until it has caught up from a third member.
 //! - Two clusters that cannot reach each other both serve. With `--initial-cluster`, only members that have always been alone find each other.
 
+mod controller;
 mod decision;
 mod directories;
-mod duty;
 mod machines;
 mod origins;
 mod outdated;
-mod rivals;
+mod split_brain;
 mod standbys;
 #[cfg(test)]
 mod tests;
@@ -54,15 +52,15 @@ use backup::Origin;
 pub use datadir::DirectoryIds;
 use peer::{Directories, Greeting, Refusal};
 
-pub use self::decision::{Evidence, Probed, Stop, Verdict, decide};
+pub use self::controller::{IdentityHost, SharedIdentity, admit, with};
+pub(crate) use self::controller::{check_caught_up, check_start, run};
+pub use self::decision::{Evidence, Probed, Stop, IdentityDecision, decide};
 pub use self::directories::open_directory_ids;
-pub use self::duty::{IdentityHost, SharedIdentity, admit, with};
-pub(crate) use self::duty::{check_caught_up, check_start, run};
 pub(crate) use self::machines::describe;
-pub use self::rivals::{Machine, Standing};
+pub use self::split_brain::{Machine, ProcessStatus};
 pub use self::standbys::note_standby;
 
-/// How long a request of a peer counts as evidence. Peers repeat a refused one ten times in a second.
+/// How long a request of a peer counts as evidence. A running peer repeats a refused request ten times a second.
 pub const RECENT: Duration = Duration::from_secs(5);
 
 /// The origin of a member that has created its cluster together with others. Restored origins are hexadecimal digests.
@@ -71,30 +69,30 @@ pub(crate) const EMPTY: &str = "empty";
 /// The most directory IDs of unknown peers that are kept: any request can add one.
 const MAX_PRESENTED: usize = 64;
 
-/// What a request of the directory with these IDs presents to the member `to`.
+/// The directory IDs that a member with `ids` presents in a request to the member `to`.
 pub fn present(ids: &DirectoryIds, to: u64) -> Directories {
     Directories { sender: ids.own, receiver: ids.peers.get(&to).copied().unwrap_or(0) }
 }
 
-/// True if the sender of a request has met the very directory that has these IDs.
+/// True if the sender of a request remembers exactly the data directory that has `ids`.
 pub fn is_known_by(ids: &DirectoryIds, presented: Directories) -> bool {
     presented.receiver != 0 && presented.receiver == ids.own
 }
 
-/// The present state of a member.
+/// The state of the local member at the time of a decision.
 #[derive(Clone, Copy)]
 pub struct View<'a> {
-    /// Its ID.
+    /// The member's ID.
     pub id: u64,
     /// The ID of its cluster.
     pub cluster_id: u64,
-    /// Its peer URLs.
+    /// The member's peer URLs.
     pub urls: &'a [String],
     /// The members, as applied.
     pub cluster: &'a Cluster,
-    /// Whether it knows a leader.
+    /// Whether the member knows a leader.
     pub has_leader: bool,
-    /// Its clock.
+    /// The time on the member's monotonic clock.
     pub now: Duration,
 }
 
@@ -111,18 +109,19 @@ pub struct Identity {
     origin: Origin,
     began_empty: bool,
     directories: DirectoryIds,
-    /// The members that admitted peers list, and whether these have started. They may have done so while this member was down.
+    /// The members that admitted peers list, and whether each has started. A member may have started while this member was down.
     listed: BTreeMap<u64, bool>,
     /// The directory IDs that peers have presented, and that are not remembered yet.
     presented: BTreeMap<u64, u64>,
-    /// The members whose last request to this one showed another history.
+    /// The members whose last request was refused for another origin or another directory, by ID.
     objections: BTreeMap<u64, Objection>,
 }
 
+/// A request of a member that was refused because it showed another history.
 struct Objection {
     at: Duration,
     refusal: Refusal,
-    /// The origin that it presented.
+    /// The origin that the refused member presented.
     origin: Option<String>,
 }
 
@@ -155,13 +154,13 @@ impl Identity {
             && members.get(&view.id).is_some_and(|own| own.client_urls.is_empty())
     }
 
-    /// Judges a request, and notes what it shows.
+    /// Admits or refuses a peer's request, and records the origin and the directory ID that it presents.
     pub fn admit(&mut self, view: View<'_>, greeting: Greeting<'_>) -> Result<(), Refusal> {
         let Greeting { from, to, origin, directories, .. } = greeting;
         let is_member = view.cluster.members.contains_key(&from);
         match decide(self, view, Evidence::Request(greeting)) {
-            Verdict::Refuse(refusal) => {
-                // A request that may be for another member, which had this address, says nothing about this one.
+            IdentityDecision::Refuse(refusal) => {
+                // A request that may be meant for an earlier member at this address is no evidence about this member.
                 let is_about_us = to == Some(view.id) || planted::is("addressee-ignored");
                 if is_member
                     && is_about_us
@@ -172,7 +171,7 @@ impl Identity {
                 }
                 Err(refusal)
             }
-            Verdict::Admit | Verdict::Wait | Verdict::Exit | Verdict::Stop(_) | Verdict::RefuseRestore => {
+            IdentityDecision::Admit | IdentityDecision::Wait | IdentityDecision::Exit | IdentityDecision::Stop(_) | IdentityDecision::RefuseRestore => {
                 self.objections.remove(&from);
                 self.confirm(from, origin);
                 // A member that joins meets its peers before it knows them as members.
@@ -185,16 +184,16 @@ impl Identity {
         }
     }
 
-    /// Whether this member may read from the peer `id`, or send to it, if that presents this origin.
+    /// Whether this member may exchange messages with the peer `id`, which presents `origin`.
     pub fn accepts(&mut self, view: View<'_>, id: u64, origin: Option<&str>) -> bool {
-        let is_admitted = decide(self, view, Evidence::Response { from: id, origin }) == Verdict::Admit;
+        let is_admitted = decide(self, view, Evidence::Response { from: id, origin }) == IdentityDecision::Admit;
         if is_admitted {
             self.confirm(id, origin);
         }
         is_admitted
     }
 
-    /// An admitted peer that has presented the restored origin stays admitted without it, as after a rollback to etcd.
+    /// Confirms an admitted peer that has presented the restored origin. The peer then stays admitted without an origin, as after a rollback to etcd.
     fn confirm(&mut self, id: u64, origin: Option<&str>) {
         if origin.is_some() && self.origin.state.is_some() {
             self.origin.unconfirmed.remove(&id);
@@ -202,14 +201,14 @@ impl Identity {
         }
     }
 
-    /// Judges the response of the peer `from` to a probe. If that has this member's log, notes what it knows, and returns true.
+    /// Checks the response of the peer `from` to a probe. If the peer has this member's history, records its member list and its confirmations, and returns true.
     pub fn learn(&mut self, view: View<'_>, from: u64, theirs: Probed<'_>, has_same_hash: bool) -> bool {
-        if decide(self, view, Evidence::Probe { from, theirs, has_same_hash }) != Verdict::Admit {
+        if decide(self, view, Evidence::Probe { from, theirs, has_same_hash }) != IdentityDecision::Admit {
             return false;
         }
-        // Another member may have responded at this address, so only one with this origin can vouch for others.
+        // Another member may have responded at this address, so only a response with the restored origin can confirm other peers.
         let Origin { state, unconfirmed, .. } = theirs.origin;
-        for other in &theirs.known.members {
+        for other in &theirs.cluster_info.members {
             *self.listed.entry(other.id).or_default() |= state.is_some() && !other.client_urls.is_empty();
         }
         match state {
@@ -219,8 +218,7 @@ impl Identity {
         true
     }
 
-    /// Remembers the directories of the peers that take part in the cluster. Before that a directory has promised nothing, and
-    /// may be emptied. `is_connected` is `None` for a peer that is not dialled. Returns true if [`Self::directories`] has changed.
+    /// Remembers the directory IDs of the peers that have started and are connected, while there is a leader. Until then a peer has acknowledged nothing, and its directory may be emptied. `is_connected` returns `None` for a peer that this member does not dial. Returns true if [`Self::directories`] has changed.
     pub fn remember(&mut self, view: View<'_>, is_connected: impl Fn(u64) -> Option<bool>) -> bool {
         let members = &view.cluster.members;
         self.presented.retain(|id, _| members.contains_key(id) || is_connected(*id).is_some());

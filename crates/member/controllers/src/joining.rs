@@ -3,17 +3,17 @@
 //! A machine whose data directory is empty probes the addresses of `--join` until it knows whether it bootstraps the
 //! cluster together with the others or joins one ([`find_cluster`]). To join, it asks the leader for admission
 //! ([`admit`]): the leader removes the member that the machine was before, if there is one, and adds a learner. A learner
-//! that has caught up gets a vote ([`promote_learners`]). Where not every machine may join, it gets a place that somebody
-//! has made for it ([`admit_expected`]).
+//! that has caught up becomes a voter ([`promote_learners`]). If machines may not join by themselves, a machine can only become a
+//! member that the operator has added for it ([`admit_expected`]).
 //!
 //! A member with damaged data asks for its repair ([`request_repair`]), and the leader decides through the log
 //! ([`grant_repair`]).
 //!
 //! | file | what |
 //! |---|---|
-//! | `bootstrap` | the rule that says who bootstraps the cluster and who joins it |
+//! | `bootstrap` | the rule that decides which machines bootstrap the cluster, and which join it |
 //! | `search` | what a machine without data, or with damaged data, does until it has a place in a cluster |
-//! | `empty_start` | when the backups of a cluster keep its founders from beginning it again |
+//! | `empty_start` | when the backups of a cluster keep its initial members from bootstrapping it again |
 //! | `leader` | what the leader does for machines that join, and for learners |
 //! | `repair` | what the leader does for damaged members |
 //! | `removed` | when the directory of a removed member may join again |
@@ -25,8 +25,8 @@ pub mod removed;
 mod repair;
 mod search;
 
-pub use bootstrap::{Applicant, Known, Probe};
-pub use empty_start::judge_backups;
+pub use bootstrap::{Applicant, ClusterInfo, Probe};
+pub use empty_start::check_backups;
 pub use leader::{
     CAUGHT_UP_PERCENT, HEALTHY, JoinRequest, JoinRequestError, Joins, admit, admit_expected, has_caught_up,
     promote_learners, removal,

@@ -1,20 +1,10 @@
 //! Elections, and transfers of leadership.
 //!
-//! A follower that hears no leader for an election timeout first asks for pre-votes, which change no term. Members that hear a
-//! leader refuse them, so a member that was cut off does not disturb the others. With a majority it raises its term, votes for
-//! itself, and asks for votes once that is synced. The winner appends an empty entry; when that is committed, so is everything
-//! before it, reads begin, and lease clocks start.
+//! A follower that receives nothing from a leader for an election timeout first requests pre-votes, which change no term. Members that have a leader refuse them, so a member that was cut off does not disturb the others. With a majority of pre-votes, the follower raises its term, votes for itself, and requests votes once that is synced. The winner appends an empty entry. When that entry is committed, so is everything before it, reads begin, and lease clocks start.
 //!
-//! A leader that does not hear from a majority within an election timeout steps down (CheckQuorum). One that is shut down, is
-//! removed, or whose disk does not answer for an election timeout transfers its leadership first ([`hand_over`]): it brings its
-//! successor up to date and tells it to campaign at once. So does a leader that cannot apply entries, or to which no other
-//! member can connect (`fitness`), and one that reaches fewer voters than another member, or its quorum much more slowly, or that
-//! lacks the key of the backups (`placement`).
-//! One ranking chooses the successor in all these cases.
+//! A leader that receives no responses from a majority within an election timeout steps down (CheckQuorum). A leader that is shut down, is removed, or whose disk does not respond for an election timeout transfers its leadership first ([`hand_over`]): it brings its successor up to date and makes it campaign at once. So does a leader that cannot apply entries, or to which no other member can connect (`fitness`). So does a leader that reaches fewer voters than another member, or its quorum much more slowly, or that lacks the key of the backups (`placement`). One ranking chooses the successor in all these cases.
 //!
-//! When a leader's process dies, its kernel closes the connections. The peers' thread sees that within milliseconds and tells
-//! raft. Followers then campaign without waiting for an election timeout, `preferred` leaders first, then by id, two ticks apart, so
-//! that votes do not split. This hint decides when a member campaigns, never which one wins.
+//! When a leader's process dies, its kernel closes the connections. The peer thread sees that within milliseconds and notifies Raft. Followers then campaign without waiting for an election timeout, `preferred` leaders first, then by ID, two ticks apart, so that votes do not split. This hint decides when a member campaigns, never which one wins.
 
 mod fitness;
 pub mod lost_entries;
@@ -56,13 +46,13 @@ pub struct LeaderState {
     recovery_failure: watch::Sender<Option<RecoveryFailure>>,
     /// For how long the WAL has waited for its disk.
     pub wal_wait: WalWait,
-    /// What decides whether another member should lead.
+    /// The inputs for the decision whether another member should lead.
     pub placement: Placement,
 }
 
 // Each sender lives as long as `self`, so a wait ends only by its condition.
 impl LeaderState {
-    /// Notes another term, leader or role.
+    /// Records a change of the term, the leader or this member's role.
     pub fn follow(&self, before: Leadership, after: Leadership, now: Duration) {
         if after.leads && (!before.leads || before.term != after.term) {
             *self.elected.lock() = Some(now);

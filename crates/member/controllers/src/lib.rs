@@ -1,13 +1,13 @@
-//! The duties of a member: all its work besides serving clients and running Raft.
+//! The controllers of a member, which do all its work besides serving clients and running Raft.
 //!
-//! Each duty is code over a small trait that provides its time and I/O. `server` implements the traits with threads, sockets
+//! Each controller is code over a small trait that provides its time and I/O. `server` implements the traits with threads, sockets
 //! and files, and `sim` with simulated ones, so the simulator runs the code that ships.
 //!
-//! | Module | Duty | Needs |
+//! | Module | Controller | Needs |
 //! |---|---|---|
 //! | [`start`] | Decides the kind of a start | Nothing |
 //! | [`startup`] | Creates or reads the WAL, and restores Raft | [`startup::DataDirectory`] |
-//! | [`recovery`] | Takes the entries that have survived elsewhere, and forces a new cluster | [`recovery::survivors::Survivor`] |
+//! | [`recovery`] | Copies the entries that have survived elsewhere, and forces a new cluster | [`recovery::survivors::Survivor`] |
 //! | [`membership`] | Adds, removes and promotes members, and maintains the cluster version | [`MembershipHost`] |
 //! | [`joining`] | Finds the cluster of a machine without data, and decides on admissions and repairs | [`MembershipHost`] |
 //! | [`identity`] | Admits or refuses peers, and stops a member that has the wrong data directory | [`IdentityHost`] |
@@ -16,14 +16,31 @@
 //! | [`tenants`] | Creates, changes and removes tenants | [`MembershipHost`] |
 //! | [`capabilities`] | Checks that all members understand one of Cairn's own entries | [`MembershipHost`] |
 //! | [`snapshots`] | Sends and receives snapshots for lagging members | [`engine::Host`] |
-//! | [`corruption`] | Compares the data of all members, raises the alarm `CORRUPT`, and keeps an outvoted member from serving | [`CorruptionHost`] |
+//! | [`corruption`] | Compares the data of all members, raises the alarm `CORRUPT`, and keeps a diverged member from serving | [`CorruptionHost`] |
 //! | [`scrub`] | Checks the checksums of this member's files | [`ScrubHost`] |
 //! | [`repair`] | Replaces a damaged member | [`RepairHost`] |
-//! | [`backups`] | Reaches the quorum for the writer of backups, and judges its drills | [`LocalMember`] |
+//! | [`backups`] | Reaches the quorum for the backup writer, and checks its restore drills | [`LocalMember`] |
 //! | [`waits`] | Reports work that keeps failing, with the next step | [`LocalMember`] |
-//! | [`calls`] | Encodes the HTTP requests that the duties of different members exchange | [`Transport`] |
+//! | [`calls`] | Encodes the HTTP requests that the controllers of different members exchange | [`Transport`] |
 //!
-//! [`run`] starts them in order. The writer of backups is in the crate `backup`.
+//! [`run`] starts the controllers in order. The backup writer is in the crate `backup`.
+//!
+//! # Terms
+//!
+//! | Term | Meaning |
+//! |---|---|
+//! | host | The value that implements a controller's trait: the member that it runs on |
+//! | read round | One Raft ReadIndex request, and the wait until that index is applied ([`LocalMember::linearize`]) |
+//! | published | A member has published itself once its name and client URLs are in the member list. It has then *started* |
+//! | process number | A random number that identifies one run of a process |
+//! | origin | The state with which a member's log began: the empty one, or a restored one |
+//! | replica, standby | A server that copies a cluster without being a member. A standby is a replica that is kept for promotion |
+//! | fence | The state in which a cluster refuses writes because a replica is promoted |
+//! | incarnation | The ID by which replicas recognize a cluster. A restore, a forced start or a promotion changes it |
+//! | forced start | A start with `--force-new-cluster` |
+//! | repair, successor | A damaged member is removed, and its machine rejoins without data as a new member, the successor |
+//! | cluster secret | The shared secret with which members sign their requests |
+//! | planted bug | A deliberate bug behind `planted::is`, which only test builds can enable, to prove that a test detects it |
 //!
 //! A run of the simulator must be repeatable, so every `select!` here is `biased`.
 
@@ -54,10 +71,10 @@ pub use compaction::CompactionHost;
 pub use corruption::CorruptionHost;
 pub use datadir::Action;
 pub use identity::IdentityHost;
-pub use lifecycle::{DutyFailure, resume, run};
+pub use lifecycle::{ControllerFailure, resume, run};
 pub use local::{LocalMember, Measurement, ProposalError, optional, sleep_until_aligned_tick};
 pub use membership::MembershipHost;
 pub use phases::{Latch, Phases};
 pub use repair::RepairHost;
 pub use scrub::ScrubHost;
-pub use settings::{AutoCompaction, DutySettings, request_timeout};
+pub use settings::{AutoCompaction, ControllerSettings, request_timeout};

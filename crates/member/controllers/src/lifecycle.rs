@@ -1,4 +1,4 @@
-//! The order in which a running member takes up its duties.
+//! The order in which a running member starts its controllers.
 
 use std::pin::pin;
 
@@ -16,19 +16,19 @@ use crate::{CompactionHost, IdentityHost, MembershipHost, identity, optional, re
 /// The peer URL of a member that was started or restored without one.
 const DEFAULT_URL: &str = "http://localhost:2380";
 
-/// The reason why a duty ends the process.
+/// The reason why a controller ends the process.
 #[derive(Debug, thiserror::Error)]
-pub enum DutyFailure {
+pub enum ControllerFailure {
     /// The member must not serve clients with its data.
     #[error("{0}")]
     InitialCheck(InitialCheckError),
     /// The member cannot recover entries that it has lost.
     #[error("{0}")]
     Recovery(RecoveryFailure),
-    /// The cluster has shown that the data are not this member's current ones, as the text explains.
+    /// The cluster has shown that this member's data is outdated or belongs to another cluster. The text explains how.
     #[error("{0}")]
     Untrusted(String),
-    /// Another cluster has these machines, or has replaced this one. That is no damage, so no repair follows.
+    /// Another cluster runs on the same machines, or has replaced this cluster. That is no damage, so no repair follows.
     #[error("{0}")]
     OtherCluster(String),
     /// The cluster has removed the member for this damage. The next process continues the repair.
@@ -36,17 +36,17 @@ pub enum DutyFailure {
     RemovedForRepair(String),
 }
 
-/// Prepares the duties of a member that has just opened its data, before it serves anything.
+/// Prepares the controllers of a member that has just opened its data, before it serves anything.
 pub fn resume(host: &impl IdentityHost, is_first_start: bool) {
-    corruption::standing::resume(host, &host.shared_identity().at_start);
+    corruption::consistency_status::resume(host, &host.shared_identity().at_start);
     let has_rejoined = repair::resume(host);
     if !has_rejoined && (is_first_start || !host.settings().initial_corrupt_check) {
         host.phases().checked.set();
     }
 }
 
-/// Runs all asynchronous duties until the member stops. The process must end after a call of `fail`.
-pub async fn run(host: &(impl IdentityHost + CompactionHost), fail: impl Fn(DutyFailure)) {
+/// Runs all asynchronous controllers until the member stops. The process must end after a call of `fail`.
+pub async fn run(host: &(impl IdentityHost + CompactionHost), fail: impl Fn(ControllerFailure)) {
     let serve = async {
         if let Err(failure) = identity::check_start(host).await {
             return fail(failure);
@@ -55,7 +55,7 @@ pub async fn run(host: &(impl IdentityHost + CompactionHost), fail: impl Fn(Duty
             repair::catch_up(host).await;
             if let Err(error) = corruption::initial(host).await {
                 tracing::error!(%error, "checkInitialHashKV failed");
-                return fail(DutyFailure::InitialCheck(error));
+                return fail(ControllerFailure::InitialCheck(error));
             }
             host.phases().checked.set();
         }
@@ -78,14 +78,14 @@ pub async fn run(host: &(impl IdentityHost + CompactionHost), fail: impl Fn(Duty
             optional(host, "leader placement", || placement::run(host)),
         );
     };
-    // These begin before the member is ready, which a damaged one may never be.
+    // The following tasks start before the member is ready, since a damaged member may never become ready.
     let recover = async {
-        let lost = async { DutyFailure::Recovery(host.leadership().recovery_failure().await) };
+        let lost = async { ControllerFailure::Recovery(host.leadership().recovery_failure().await) };
         let failure = clock::race(lost, identity::run(host)).await;
-        if matches!(failure, DutyFailure::OtherCluster(_)) {
+        if matches!(failure, ControllerFailure::OtherCluster(_)) {
             return fail(failure);
         }
-        if matches!(failure, DutyFailure::Recovery(RecoveryFailure::Diverged)) {
+        if matches!(failure, ControllerFailure::Recovery(RecoveryFailure::Diverged)) {
             repair::keep_only_copy(host);
         }
         repair::record_members(host).await;
@@ -93,7 +93,7 @@ pub async fn run(host: &(impl IdentityHost + CompactionHost), fail: impl Fn(Duty
         fail(failure);
     };
     let be_repaired = optional(host, "repair", || async {
-        fail(DutyFailure::RemovedForRepair(repair::monitor(host).await))
+        fail(ControllerFailure::RemovedForRepair(repair::monitor(host).await))
     });
     let repair_others = optional(host, "repair of other members", || repair::leader::continue_repairs(host));
     tokio::select! {
@@ -104,7 +104,7 @@ pub async fn run(host: &(impl IdentityHost + CompactionHost), fail: impl Fn(Duty
     }
 }
 
-/// Waits until there is a leader, and the member has applied all that an earlier process has acknowledged.
+/// Waits until there is a leader, and the member has applied all writes that it acknowledged before its restart.
 async fn wait_until_current(host: &impl MembershipHost) {
     host.leadership().wait_for_leader().await;
     waits::retry(host, Work::Start, QUORUM_BACKOFF, || host.linearize()).await;
@@ -131,7 +131,7 @@ async fn publish(host: &(impl MembershipHost + CompactionHost)) {
         versions::update(host).await;
     }
     if cluster.tenancy.keep_history() < host.settings().keep_history {
-        // Otherwise the first compaction of a client could be a real one.
+        // The retention is set before clients are served. Otherwise a client's first compaction could delete history that is to be kept.
         let _ = host.attempt("expiry of kept history", pin!(kept_history::follow_flags(host))).await;
     }
     tracing::info!(
@@ -142,9 +142,8 @@ async fn publish(host: &(impl MembershipHost + CompactionHost)) {
     host.phases().published.set();
 }
 
-/// The client URL at the member's address in `--join`, which replaces a newly detected one. A machine that starts before its VPN
-/// or its second interface is up detects the address of its default route.
-fn listed_client_url(settings: &crate::DutySettings, own: &apply::Member) -> Option<String> {
+/// The client URL to publish in place of a newly detected one: the URL with the member's address from `--join`. A machine that starts before its VPN or its second interface is up detects the address of its default route, which clients may not reach.
+fn listed_client_url(settings: &crate::ControllerSettings, own: &apply::Member) -> Option<String> {
     if !settings.is_client_host_detected || own.client_urls == settings.client_urls {
         return None;
     }
@@ -161,7 +160,7 @@ fn listed_client_url(settings: &crate::DutySettings, own: &apply::Member) -> Opt
     Some(url.replace(&address(url)?.to_string(), &listed.to_string()))
 }
 
-/// Replaces the address from a lone member's first start or restore with the one at which machines that join can reach it.
+/// Updates the peer URLs of a cluster's only member, so that joining machines can reach it. The member list may still have the URL of its first start or restore.
 async fn publish_peer_urls(host: &impl MembershipHost) {
     let settings = host.settings();
     let urls = &settings.peer_urls;

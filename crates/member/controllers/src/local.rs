@@ -1,4 +1,4 @@
-//! What every duty needs of the member that it runs on.
+//! What every controller needs of the member that it runs on.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -16,15 +16,15 @@ use raft::Term;
 
 use crate::membership::ChangeError;
 use crate::waits::{self, QUORUM_BACKOFF, Work};
-use crate::{DutySettings, Phases};
+use crate::{ControllerSettings, Phases};
 
-/// The member that a duty runs on: its clock, its applied state and its access to the log.
+/// The member that a controller runs on: its clock, its applied state and its access to the log.
 pub trait LocalMember: Clock {
-    /// The pipeline.
+    /// The engine, which runs Raft and applies the log.
     fn engine(&self) -> &Engine;
 
     /// The settings.
-    fn settings(&self) -> &DutySettings;
+    fn settings(&self) -> &ControllerSettings;
 
     /// The phases that the member has reached.
     fn phases(&self) -> &Phases;
@@ -32,8 +32,7 @@ pub trait LocalMember: Clock {
     /// The wall clock, in seconds since 1970.
     fn unix_time(&self) -> i64;
 
-    /// Proposes a command without a user, and waits until it is applied here. With `only_in`, it enters the log only in
-    /// that term, and otherwise times out.
+    /// Proposes a command without a user, and waits until it is applied here. With `only_in`, the command enters the log only in that term, and otherwise times out.
     fn commit(
         &self,
         command: impl Command,
@@ -49,7 +48,7 @@ pub trait LocalMember: Clock {
     /// Runs work without which the member can serve. A server catches its panic, and returns the delay before the next attempt.
     fn attempt(
         &self,
-        _duty: &'static str,
+        _controller: &'static str,
         work: Pin<&mut (dyn Future<Output = ()> + '_)>,
     ) -> impl Future<Output = Result<(), Duration>> {
         work.map(Ok)
@@ -79,10 +78,10 @@ pub trait LocalMember: Clock {
 /// The reason why a proposal had no effect, or may have had none.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposalError {
-    /// It was not applied here in time.
+    /// The proposal was not applied here in time.
     #[error("{0}")]
     Failed(#[from] Error),
-    /// It was applied, and every member rejected it.
+    /// The proposal was applied, and every member rejected it.
     #[error("{0}")]
     Rejected(Rejection),
 }
@@ -106,13 +105,13 @@ pub enum Measurement<'a> {
     ScrubFinished,
 }
 
-/// Runs a duty without which the member can serve, and starts it again after a panic.
+/// Runs a controller without which the member can serve, and starts it again after a panic.
 pub async fn optional<F: Future<Output = ()>>(
     member: &impl LocalMember,
-    duty: &'static str,
+    controller: &'static str,
     run: impl Fn() -> F,
 ) {
-    while let Err(delay) = member.attempt(duty, pin!(run())).await {
+    while let Err(delay) = member.attempt(controller, pin!(run())).await {
         member.sleep(delay).await;
     }
 }

@@ -1,16 +1,13 @@
 //! Client requests to change the members or the leader.
 //!
-//! Whether a member exists or a URL is taken is decided where entries are applied, on all members alike. Here one
-//! member checks a request before it proposes it: would the cluster still have a running quorum, has a learner caught
-//! up? The rules are etcd's, and `--strict-reconfig-check=false` disables those about the quorum. A change that waits for
-//! another one is checked again after that one ([`keeps_quorum`]).
+//! Whether a member exists or a URL is in use is decided when entries are applied, on all members alike. In this module, one member checks a request before it proposes it: whether the cluster would still have a running quorum, and whether a learner has caught up. The rules are etcd's, and `--strict-reconfig-check=false` disables those about the quorum. A change that has waited for another change is checked again afterwards ([`keeps_quorum`]).
 //!
 //! The member list is replicated state, in the same record as raft's configuration, changed by the same entries one at a time.
 //! The two are compared after every change and at every start. `--max-learners` is checked by the member that is asked and by the
 //! leader, not where the entry is applied, or members with other flags would diverge. A repair may exceed it by one. Beside etcd, which
-//! does check it there, etcd's members decide ([`apply::Doubts`]).
+//! does check it there, etcd's members decide ([`apply::UndecidedConfChanges`]).
 
-pub mod doubtful_learners;
+pub mod undecided_learners;
 pub mod downgrade;
 pub mod ids;
 pub(crate) mod joiners;
@@ -64,7 +61,7 @@ pub trait MembershipHost: LocalMember + Transport {
     /// The shortest round trip of the last probes that another member has responded to.
     fn round_trip(&self, id: u64) -> Option<Duration>;
 
-    /// How well this member's probes reach another one.
+    /// The quality of the link to another member, according to this member's probes.
     fn link_quality(&self, id: u64) -> peer::Quality;
 
     /// Whether other members fail to connect to this one, although it connects to them.
@@ -75,7 +72,7 @@ pub trait MembershipHost: LocalMember + Transport {
         None
     }
 
-    /// Calls [`crate::leadership::start_transfer`].
+    /// Starts a leadership transfer, through [`crate::leadership::start_transfer`].
     fn transfer_leader(&self, to: u64);
 
     /// What this member knows about leaders.
@@ -138,7 +135,7 @@ pub async fn add(
     add_in(host, None, peer_urls, is_learner).await
 }
 
-/// As [`add`]. With a term, only the leader of that term does it.
+/// As [`add`]. With `only_in`, the change enters the log only in that term.
 pub(crate) async fn add_in(
     host: &impl MembershipHost,
     only_in: Option<Term>,
@@ -186,7 +183,7 @@ pub async fn remove(host: &impl MembershipHost, id: u64) -> Changed {
     remove_in(host, None, id).await
 }
 
-/// As [`remove`]. With a term, only the leader of that term does it.
+/// As [`remove`]. With `only_in`, the change enters the log only in that term.
 pub(crate) async fn remove_in(host: &impl MembershipHost, only_in: Option<Term>, id: u64) -> Changed {
     check_removal(host, id).inspect_err(|error| {
         tracing::warn!(
@@ -230,15 +227,14 @@ pub fn keeps_quorum(host: &impl MembershipHost, change: &ConfChange) -> bool {
 
 /// Changes a member's peer URLs.
 pub async fn update(host: &impl MembershipHost, id: u64, peer_urls: &[String]) -> Changed {
-    // etcd accepts anything here, and then every member panics when it is applied. As in etcd, an unknown member is
-    // reported first.
+    // etcd accepts invalid URLs here, and then every member panics when it applies the change. Cairn refuses them. As in etcd, an unknown member is reported first.
     let peer_urls =
         checked_urls(peer_urls).ok_or_else(|| match host.cluster().members.contains_key(&id) {
             true => ChangeError::BadUrls,
             false => ChangeError::Rejected(Rejection::MemberNotFound),
         })?;
     if matches!(host.oldest_etcd(), Some((3, 5, ..31) | (3, 6, ..12))) {
-        // It may have been added or promoted just now.
+        // The member may have been added or promoted just now.
         host.linearize().await?;
         if is_learner(&host.cluster(), id) {
             return Err(ChangeError::LearnerUpdateSplits);
@@ -438,7 +434,7 @@ async fn change_with(
     let proposed = ConfChange { id: 0, change, context: context.into() };
     let check = || host.cluster().check(&proposed, max_learners);
     if check().is_err() {
-        // This member may be behind.
+        // This member may be behind, so it catches up and checks again.
         host.linearize().await?;
         check().map_err(ChangeError::Rejected)?;
     }
@@ -458,7 +454,7 @@ fn count_healthy(host: &impl MembershipHost, members: &[u64]) -> usize {
     members.iter().filter(|id| uptime(host, **id).is_some_and(|time| time > HEALTHY)).count()
 }
 
-/// For how long a member has been reachable; none if it is not. This member always is.
+/// For how long a member has been connected, or None if it is not. The local member counts as connected forever.
 pub(crate) fn uptime(host: &impl MembershipHost, id: u64) -> Option<Duration> {
     if id == host.id() { Some(Duration::MAX) } else { host.connected_for(id) }
 }
@@ -487,7 +483,7 @@ fn ready_to_remove_voter(cluster: &Cluster, id: u64) -> bool {
     started >= majority(all)
 }
 
-/// The learner has started, and counts as a voter.
+/// Whether the started voters would be a quorum after a promotion. The learner has started, and counts among them.
 fn ready_to_promote(cluster: &Cluster) -> bool {
     let (all, started) = started(cluster, None);
     started + 1 >= majority(all + 1)

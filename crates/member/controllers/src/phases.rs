@@ -2,7 +2,7 @@
 
 use tokio::sync::watch;
 
-/// The phases that a member has reached, and what holds it up.
+/// The phases that a member has reached, and the work that it is retrying.
 #[derive(Default)]
 pub struct Phases {
     /// No other cluster was found on the same machines, or in place of this one.
@@ -16,7 +16,7 @@ pub struct Phases {
     /// The member was removed from the cluster, and must stop.
     pub removed: Latch,
     pub(crate) waits: crate::waits::Waits,
-    pub(crate) comparisons: crate::corruption::standing::Comparisons,
+    pub(crate) comparisons: crate::corruption::consistency_status::Comparisons,
 }
 
 /// A flag that is set once and never cleared.

@@ -1,11 +1,11 @@
-//! What a forced start and a promotion do before they begin a new history. [`apply::recovery`] decides.
+//! The steps of a forced start, and of a replica's promotion, before they begin a new history. [`apply::recovery`] decides which steps run. A *survivor* is a backup, member or replica that may have entries that this log lacks.
 //!
 //! ```text
 //!  compare with the survivors ──▶ take their entries ──▶ become the only member ──▶ raise the revision
 //!        `survivors`                    `keep`                   `alone`                 `forced`
 //! ```
 //!
-//! A promotion takes the first two steps here, and the others in [`apply::Machine::promote`].
+//! A promotion runs the first two steps here, and the others in [`apply::Machine::promote`].
 
 mod alone;
 pub mod forced;
@@ -24,7 +24,7 @@ use crate::startup::{StartupError, StoredMember};
 /// The store is flushed after so many bytes of changes.
 const FLUSH_BYTES: usize = 8 << 20;
 
-/// Applies those of `entries` that the machine has not applied.
+/// Applies those of `entries` that the state machine has not applied yet.
 pub fn apply_all(backend: &Backend, machine: &mut Machine, entries: &[Entry]) -> Result<(), StartupError> {
     let applied = machine.applied().0;
     for entry in entries.iter().filter(|entry| entry.index > applied) {
@@ -49,7 +49,7 @@ fn apply_committed(backend: &Backend, stored: &mut StoredMember) -> Result<(), S
     apply_all(backend, &mut stored.machine, &log.entries[..committed])
 }
 
-/// Adds entries to the log of a process that does not run, durably. They replace any that it has at the same indexes.
+/// Durably appends entries to the log of a stopped member or replica. They replace any entries at the same indexes.
 pub fn keep(
     backend: &Backend,
     stored: &mut StoredMember,
@@ -64,7 +64,7 @@ pub fn keep(
         commit: before.commit.max(committed),
     };
     stored.wal.append(Some(&state), entries).and_then(|()| stored.wal.sync())?;
-    // The entries of a long outage do not fit into memory together.
+    // Applied entries are dropped from memory, since those of a long outage do not fit into it together.
     let applied = stored.machine.applied().0;
     stored.log.entries.retain(|entry| applied < entry.index && entry.index < first.index);
     stored.log.entries.extend_from_slice(entries);

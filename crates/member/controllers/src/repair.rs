@@ -1,22 +1,19 @@
-//! `--auto-repair`: a member whose data are damaged returns without them, and gets those of the others.
+//! `--auto-repair`: a member whose data is damaged rejoins without it, and gets the data of the other members.
 //!
 //! The leader decides through the log; the rules are in [`crate::joining`]. This module has the damaged member's side.
 //!
 //! | step | `repair.json` | after a crash |
 //! |---|---|---|
-//! | the member finds damage, or that a majority has other data | `leaving` | the next start asks |
-//! | it asks the leader, and runs on meanwhile if it can | | the next start asks |
-//! | the leader removes it and adds a learner; the process restarts | | the log has its place |
+//! | the member finds damage, or that a majority has other data | `leaving` | the next start sends the request |
+//! | it requests the repair from the leader, and keeps running meanwhile if it can | | the next start sends the request |
+//! | the leader removes it and adds a learner; the process restarts | | the log has its successor |
 //! | its data are renamed | `joining` | the next start renames the rest |
 //! | it gets a snapshot, and compares its data with the others' before it serves clients | | the next start compares |
 //! | the leader promotes it if it was a voter | `done` | the log has its role |
 //!
-//! A member never leaves on its own. Until the repair is granted its data stay in place, and it serves and votes as it would
-//! without the flag. If the damage stops it, the process restarts, asks for some seconds, and tries to start again.
+//! A member never leaves on its own. Until the repair is granted, its data stays in place, and it serves and votes as it would without the flag. If the damage stops it, the process restarts, requests the repair for some seconds, and tries to start again.
 //!
-//! A repair relies on the others having what the member loses. If they have another history, such as a majority that was emptied,
-//! they may not: a member with data then exits, and the operator decides ([`keep_only_copy`]). One that cannot start does not
-//! learn that, so the leader refuses it.
+//! A repair relies on the other members having the data that this member discards. If they have another history, such as a majority that was emptied, they may lack it. A member with data then exits, and the operator decides ([`keep_only_copy`]). A member that cannot start does not learn of the other history, so the leader refuses its repair.
 //!
 //! The alarm `CORRUPT` stops the writes of all clients, so the leader raises none for a member whose repair is under way
 //! (`is_expected`).
@@ -46,10 +43,10 @@ use clock::Backoff;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use self::record::{LastRepair, Obstacle, RepairRecord, Stage};
+use self::record::{LastRepair, RepairBlocker, RepairRecord, Stage};
 use self::rejoin::{log_refusal, log_waiting, record_damage};
 use crate::calls::repair::report_suspicion;
-use crate::joining::{ALARM_AFTER, Condition, Known, MIN_VOTERS, RepairError};
+use crate::joining::{ALARM_AFTER, Condition, ClusterInfo, MIN_VOTERS, RepairError};
 use crate::local::set_alarm;
 use crate::membership::is_learner;
 use crate::waits::{self, QUORUM_BACKOFF, Work};
@@ -72,8 +69,8 @@ pub trait RepairFiles {
     /// Changes the record, durably.
     fn update_record(&self, change: impl FnOnce(&mut RepairRecord)) -> io::Result<()>;
 
-    /// Checks that the data can be set aside, and that new ones fit beside them. The removal from the cluster cannot be undone.
-    fn check_replaceable(&self) -> Result<(), Obstacle>;
+    /// Checks that the data can be set aside, and that a new copy fits beside it. The check comes first, because the removal from the cluster cannot be undone.
+    fn check_replaceable(&self) -> Result<(), RepairBlocker>;
 
     /// Whether the data directory has a member's WAL.
     fn has_data(&self) -> bool;
@@ -102,7 +99,7 @@ pub trait RepairHost: MembershipHost + CorruptionHost {
     /// The data directory.
     fn data_dir(&self) -> datadir::DataDir;
 
-    /// Stops serving keys, for the reason that this member's data differ. With none it serves them.
+    /// With a reason, refuses requests for keys with that error. With None, serves them again.
     fn refuse_keys(&self, reason: Option<&str>);
 
     /// Runs `work` on a thread that may block.
@@ -120,7 +117,7 @@ pub struct Repairs {
     /// True if the record has a newer member list than this member's data.
     is_record_newer: AtomicBool,
     damage: OnceLock<String>,
-    /// True if no other member may have this one's data.
+    /// True if this member's data may exist on no other member.
     may_be_only_copy: AtomicBool,
     /// The random number of this process.
     process: u64,
@@ -128,9 +125,9 @@ pub struct Repairs {
     blocked_at: OnceLock<Duration>,
     /// The comparison before a snapshot has found a difference, for which no alarm may be raised yet.
     pub(crate) has_found_difference: AtomicBool,
-    /// Damage was noted.
+    /// Notified when damage is recorded.
     noted: Notify,
-    /// On the leader: since when members are suspected.
+    /// On the leader: the time since which each member's data has been known to differ.
     suspects: Mutex<BTreeMap<u64, Duration>>,
     other_member_list: Mutex<Option<String>>,
 }
@@ -141,19 +138,19 @@ impl Repairs {
         Repairs { process, ..Repairs::default() }
     }
 
-    /// The damage that was noted, or that reads of `backend` have found.
+    /// The damage that was recorded, or that reads of `backend` have found.
     pub fn damage(&self, backend: &Backend) -> Option<String> {
         self.damage.get().cloned().or_else(|| backend.damage())
     }
 
-    /// Notes that this member's data are damaged. With `--auto-repair` it then requests its repair.
+    /// Records that this member's data is damaged. With `--auto-repair`, the member then requests its repair.
     pub fn note_damage(&self, damage: String) {
-        // The first one is the cause of the others.
+        // Only the first damage is kept, since it causes the later ones.
         let _ = self.damage.set(damage);
         self.noted.notify_one();
     }
 
-    /// True if the data must not be repaired, because no other member may have them.
+    /// True if the member must not be repaired, because its data may exist on no other member.
     pub fn may_be_only_copy(&self) -> bool {
         self.may_be_only_copy.load(Ordering::Acquire)
     }
@@ -185,7 +182,7 @@ pub fn is_requested(host: &impl RepairHost) -> bool {
 }
 
 /// Prevents the repair of a member that has found its cluster to have another history, unless it has nothing to lose. Call it
-/// before the damage is noted.
+/// before the damage is recorded.
 pub fn keep_only_copy(host: &impl RepairHost) {
     let state = host.engine().shared();
     if (state.store.current_revision() > 1 || state.auth.is_enabled())
@@ -225,7 +222,7 @@ pub(crate) fn condition(host: &impl RepairHost) -> Condition {
     Condition { process: host.repairs().process, is_damaged: host.damage().is_some() }
 }
 
-/// Another member suspects this one, which then compares its data with the others'. Returns true if it can be repaired.
+/// Makes this member compare its data with the others', because another member has found a difference. Returns true if this member can be repaired.
 pub(crate) fn suspect(host: &impl RepairHost) -> bool {
     corruption::suspect(host);
     host.settings().auto_repair && host.repairs().blocked_at.get().is_none_or(|at| host.now() < *at)
@@ -243,7 +240,7 @@ pub(crate) fn resume(host: &impl RepairHost) -> bool {
         || record.in_stage(Stage::Leaving).is_some()
             && (record.cluster, record.member) != (host.engine().cluster_id(), host.id());
     if is_void && record.last.take_if(|last| last.stage != Stage::Done).is_some() {
-        log_failure(host.files().update_record(|record| record.last = None).map_err(Obstacle::from));
+        log_failure(host.files().update_record(|record| record.last = None).map_err(RepairBlocker::from));
     }
     if let Some(last) = record.in_stage(Stage::Leaving).filter(|_| settings.auto_repair) {
         host.repairs().note_damage(last.damage.clone());
@@ -253,15 +250,14 @@ pub(crate) fn resume(host: &impl RepairHost) -> bool {
     joins
 }
 
-/// Waits until a member that has returned has the data of the others, before these are compared. Ends the alarm `CORRUPT` of
-/// its former id.
+/// Waits until a member that has rejoined has received the data of the others, so that it can be compared. Clears the alarm `CORRUPT` of its former ID.
 pub(crate) async fn catch_up(host: &impl RepairHost) {
     let last = host.repairs().record.lock().in_stage(Stage::Joining).cloned();
     let Some(LastRepair { former, .. }) = last else { return };
     host.leadership().wait_for_leader().await;
     let attempt = || async {
         host.linearize().await?;
-        // The response comes once this member has applied the entry, and never if that is in its snapshot.
+        // The proposal completes once this member has applied the entry. It times out and is retried if the entry arrives within a snapshot.
         match set_alarm(host, AlarmType::Corrupt, former, AlarmAction::Deactivate).await {
             Ok(()) | Err(ProposalError::Rejected(_)) => Ok(()),
             Err(ProposalError::Failed(error)) => Err(error),
@@ -270,12 +266,11 @@ pub(crate) async fn catch_up(host: &impl RepairHost) {
     waits::retry(host, Work::Start, QUORUM_BACKOFF, attempt).await;
 }
 
-/// Completes an earlier repair, and then waits for damage. Returns it once the cluster has removed this member for it. Never
-/// returns without `--auto-repair`.
+/// Completes an earlier repair, and then waits for damage. Returns the description of the damage once the cluster has removed this member for it. Never returns without `--auto-repair`.
 pub(crate) async fn monitor(host: &impl RepairHost) -> String {
     finish(host).await;
     if !host.settings().auto_repair {
-        // The flag may be set only after damage that keeps the member from starting.
+        // The record is kept current anyway, since the operator may set the flag only after damage that keeps the member from starting.
         host.phases().published.wait().await;
         loop {
             record_members(host).await;
@@ -314,7 +309,7 @@ async fn request_until_removed(host: &impl RepairHost, damage: &str) {
     let mut may_hand_over = host.now();
     let mut backoff = Backoff::new(RETRY, REPAIR_TIMEOUT);
     loop {
-        // With backoff, because `--preferred-leaders` may bring the leadership back again and again.
+        // The transfer backs off, because `--preferred-leaders` may return the leadership to this member again and again.
         if may_hand_over <= host.now() && leader::hand_over(host).await {
             may_hand_over = host.now() + backoff.next_delay();
         }
@@ -323,7 +318,7 @@ async fn request_until_removed(host: &impl RepairHost, damage: &str) {
         let is_forced = host.settings().has_force_flag();
         let has_secret = host.settings().secret.is_set();
         let recorded = change_files(host, move |files, _| match is_forced {
-            true => Err(Obstacle::ForcedNewCluster),
+            true => Err(RepairBlocker::ForcedNewCluster),
             false => record_damage(files, has_secret, now, &text).and_then(|()| files.check_replaceable()),
         });
         let obstacle = recorded.await.err();
@@ -336,7 +331,7 @@ async fn request_until_removed(host: &impl RepairHost, damage: &str) {
         request.member = host.id();
         let reason =
             match crate::joining::request_repair(host.engine().cluster_id(), &urls, &request, host).await {
-                // The next process asks again, and sets the data aside or exits.
+                // The next process repeats the request, and sets the data aside or exits.
                 Ok(_) | Err(RepairError::Removed(_)) => return,
                 Err(RepairError::Blocked(reason)) => request.obstacle.clone().unwrap_or(reason),
                 Err(RepairError::NotLeader) => logged.clone(),
@@ -353,7 +348,7 @@ async fn request_until_removed(host: &impl RepairHost, damage: &str) {
     }
 }
 
-/// Keeps in the record how a damaged member finds the others.
+/// Stores the member list in `repair.json`, so that a member with a damaged database can still find its peers.
 pub(crate) async fn record_members(host: &impl RepairHost) {
     let cluster = host.cluster();
     let Some(own) = cluster.members.get(&host.id()) else { return };
@@ -379,12 +374,12 @@ pub(crate) async fn record_members(host: &impl RepairHost) {
 }
 
 /// Keeps in the record the members of the cluster that has gone on without this member. It blocks for a sync.
-pub fn record_newer_members(host: &impl RepairHost, known: &Known) {
-    let Some(own) = known.members.iter().find(|own| own.id == host.id()) else { return };
+pub fn record_newer_members(host: &impl RepairHost, cluster_info: &ClusterInfo) {
+    let Some(own) = cluster_info.members.iter().find(|own| own.id == host.id()) else { return };
     host.repairs().is_record_newer.store(true, Ordering::Release);
-    let record = record::of_member(known.cluster_id, own, &known.members);
+    let record = record::of_member(cluster_info.cluster_id, own, &cluster_info.members);
     let replace = |stored: &mut RepairRecord| *stored = RepairRecord { last: stored.last.take(), ..record };
-    log_failure(host.files().update_record(replace).map_err(Obstacle::from));
+    log_failure(host.files().update_record(replace).map_err(RepairBlocker::from));
 }
 
 async fn store(host: &impl RepairHost, change: impl FnOnce(&mut RepairRecord, &Repairs) + Send + 'static) {
@@ -393,7 +388,7 @@ async fn store(host: &impl RepairHost, change: impl FnOnce(&mut RepairRecord, &R
     );
 }
 
-fn log_failure(written: Result<(), Obstacle>) {
+fn log_failure(written: Result<(), RepairBlocker>) {
     if let Err(error) = written {
         tracing::warn!(%error, "cannot write repair.json, which an automatic repair needs to find the \
                                 other members; check the disk");
@@ -403,8 +398,8 @@ fn log_failure(written: Result<(), Obstacle>) {
 /// Changes `repair.json` on a thread that may block, and then reads it again.
 async fn change_files<H: RepairHost>(
     host: &H,
-    change: impl FnOnce(&H::Files, &Repairs) -> Result<(), Obstacle> + Send + 'static,
-) -> Result<(), Obstacle> {
+    change: impl FnOnce(&H::Files, &Repairs) -> Result<(), RepairBlocker> + Send + 'static,
+) -> Result<(), RepairBlocker> {
     let work = move |files: &H::Files, repairs: &Repairs| {
         let changed = change(files, repairs);
         let record = files.read_record();
@@ -453,6 +448,6 @@ pub(crate) async fn is_expected(host: &impl RepairHost, id: u64) -> bool {
             return repairs;
         }
     }
-    // It may have stopped for its repair.
+    // The member does not respond, and may have stopped for its repair.
     true
 }

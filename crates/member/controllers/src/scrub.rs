@@ -5,8 +5,7 @@
 //! it is logged, shown by `cairn status` and a metric, and repaired with `--auto-repair`. Without a repair the leader raises the
 //! alarm `REPAIR_BLOCKED`.
 //!
-//! A file that was deleted, replaced or truncated is damage too: the member goes on with the open one, but would not start again.
-//! That is cheap to find, so it is checked before each step, and once in each `--scrub-interval` between the passes.
+//! A file that was deleted, replaced or truncated is damage too: the member continues with the open file, but would not start again. That is cheap to find, so it is checked before each step, and once in each `--scrub-interval` between the passes. A *pass* reads all data once, in many small steps.
 
 use std::time::Duration;
 
@@ -16,22 +15,22 @@ use wal::{LogReader, LogScrub, WalError};
 use crate::waits::{self, Work};
 use crate::{Measurement, RepairHost};
 
-/// The least bytes of the store per step: 64 pages, in any order.
+/// The fewest bytes of the store that a step reads: 64 pages, in any order.
 const STORE_STEP: usize = 256 << 10;
 
 /// The time in which a large store is read once.
 const STORE_TIME: Duration = Duration::from_secs(4 * 3600);
 
-/// The most time that one step makes up for. It pins a commit, and a member that stops waits for it.
+/// The longest delay for which a step reads more to catch up. A step pins a database commit, and a stopping member waits for it.
 const MAX_DELAY: Duration = Duration::from_secs(8);
 
-/// A step reads this many times as much of the WAL, which is read in order.
+/// A step reads this many times more bytes of the WAL than of the store, since the WAL is read sequentially.
 const LOG_FACTOR: u64 = 4;
 
 /// The pause after a step, unless `--scrub-interval` is shorter.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The time between two passes is this many times that of a pass, if `--scrub-interval` is not longer.
+/// The pause between two passes is this many times the duration of a pass, unless `--scrub-interval` is longer.
 const REST_FACTOR: u32 = 10;
 
 /// The longest time from the start of a pass to that of the next one.
@@ -80,7 +79,7 @@ pub struct Scrubber {
     next: Option<Next>,
     /// The steps of this pass.
     steps: u32,
-    /// When this pass began, and its last step.
+    /// When this pass began. `step_began` is when its last step began.
     pass_began: Duration,
     step_began: Duration,
     /// The damage that was logged last.

@@ -1,4 +1,4 @@
-//! The settings that duties depend on.
+//! The settings that controllers depend on.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,11 +18,10 @@ pub enum AutoCompaction {
     Revision(i64),
 }
 
-/// The part of a member's settings that duties read. Each field has the name and the default of its flag, or is left out
-/// (`skip`) and set by the binary.
+/// The part of a member's settings that controllers read. Each field has the name and the default of its flag. Fields with `serde(skip)` have no flag of their own form, and the binary sets them.
 #[derive(Clone, Debug, Deserialize, SmartDefault)]
 #[serde(default, rename_all = "kebab-case")]
-pub struct DutySettings {
+pub struct ControllerSettings {
     /// `--name`.
     #[default = "default"]
     pub name: String,
@@ -67,7 +66,7 @@ pub struct DutySettings {
     /// The host in `client_urls` was not given, but taken from the machine's routes at the start.
     #[serde(skip)]
     pub is_client_host_detected: bool,
-    /// `--auto-repair`: a member with damaged data sets them aside and comes back without them, and the leader lets it.
+    /// `--auto-repair`: a member with damaged data sets it aside and rejoins without it, and as leader grants such repairs.
     pub auto_repair: bool,
     /// The secret that the members share: `ETCD_CLUSTER_SECRET`, or what `--cluster-secret-file` holds.
     #[serde(skip)]
@@ -80,8 +79,7 @@ pub struct DutySettings {
     /// `--strict-reconfig-check`: refuse changes of members that would cost the quorum.
     #[default(true)]
     pub strict_reconfig_check: bool,
-    /// How long the only voter waits after a restart before it serves. If its data are an old image, members that were added
-    /// since connect meanwhile.
+    /// How long the only voter waits after a restart before it serves. If its data is an old disk image, members that were added since can connect meanwhile, and so reveal that.
     #[serde(skip)]
     pub lone_start_delay: Duration,
     /// `--heartbeat-interval`: one tick of the raft clock.
@@ -129,7 +127,7 @@ pub struct DutySettings {
     #[serde(skip)]
     #[default(true)]
     pub compact_hash_check: bool,
-    /// `--compact-hash-check-time`: the interval at which the leader does so.
+    /// `--compact-hash-check-time`: the interval at which the leader compares the hashes of compactions.
     #[default(Duration::from_secs(60))]
     pub compact_hash_check_time: Duration,
     /// The interval at which the leader compares what members have applied. There is no flag for it; tests compare more
@@ -143,13 +141,13 @@ pub struct DutySettings {
     pub max_learners: usize,
 }
 
-impl DutySettings {
+impl ControllerSettings {
     /// Whether `--force-new-cluster` is given. It prevents a repair even if it is ignored, since the repair restarts the process.
     pub fn has_force_flag(&self) -> bool {
         self.force_new_cluster || self.is_force_ignored
     }
 
-    /// The number of learners that the cluster may have for a while: a repaired voter returns as one more.
+    /// The number of learners that the cluster may have temporarily: `--max-learners`, and one more for a voter under repair.
     pub fn learner_limit(&self) -> usize {
         self.max_learners.saturating_add(usize::from(self.auto_repair))
     }

@@ -1,14 +1,15 @@
 //! Snapshots for members that the log cannot bring up to date.
 //!
-//! Raft keeps the end of the log in memory, bounded by count and bytes. Older entries are read back from the WAL for a follower
-//! that is behind, and one that needs still older ones gets a snapshot. It is read from a view of the store while it is sent: a
-//! file would be as large as the state, and compete with the WAL for the disk.
+//! Raft keeps the end of the log in memory, bounded by count and bytes. Older entries are read back from the WAL for a follower that is behind, and a follower that needs still older ones gets a snapshot. The snapshot is read from a view of the store while it is sent: a file would be as large as the state, and compete with the WAL for the disk.
 //!
-//! The order on the receiver is: database on disk and synced; a complete redb file of it beside the present one, with its index
-//! in memory; a record in the WAL that the log continues behind it; the new file renamed into place. Only the last step is done
-//! by the thread that applies, in milliseconds. A crash at any point leaves the old state with its log, or the new one, and an
-//! interrupted install is finished at the next start. Readers continue in the old state until the rename, and watchers continue
-//! from their own next revision.
+//! The receiver proceeds in this order:
+//!
+//! 1. It saves and syncs the received file.
+//! 2. It builds a complete redb file from it beside the present one, and the key index in memory.
+//! 3. It writes a WAL record that the log continues after the snapshot.
+//! 4. It renames the new file into place. Only this step runs on the apply thread, and takes milliseconds.
+//!
+//! A crash at any point leaves the old state with its log, or the new state, and an interrupted install is finished at the next start. Readers continue in the old state until the rename, and watchers continue from their own next revision.
 //!
 //! Between members that know [`Format::Pairs`], the first step is left out: the redb file is written as the data arrive.
 //!
@@ -34,11 +35,11 @@ use crate::compaction::CompactionProgress;
 #[derive(Default)]
 pub struct Snapshots {
     outgoing: Mutex<Outgoing<OutgoingState>>,
-    /// The states of received snapshots that Raft has got; `None` once one is being installed. Raft may ignore them.
+    /// The prepared states of the received snapshots that were passed to Raft, which may ignore them. The value is `None` once its installation has begun.
     accepted: Mutex<BTreeMap<Index, Option<Prepared<'static>>>>,
 }
 
-/// A state for another member. It holds disk space until it is dropped.
+/// The state that a snapshot sends to another member. It holds disk space until it is dropped.
 pub struct OutgoingState {
     /// A view of the store.
     pub view: StateSnapshot,
@@ -80,7 +81,7 @@ impl Snapshots {
         outcome == RequestOutcome::Begin
     }
 
-    /// Takes the present state and gives it to Raft. It blocks. `pause` waits for a moment, and returns false if the member stops.
+    /// Takes a snapshot of the present state and gives it to Raft. It blocks. `pause` sleeps briefly, and returns false if the member stops.
     pub fn take(&self, host: &impl Host, to: NodeId, format: Format, pause: impl Fn() -> bool) {
         let receiver = format!("{:x}", to.0);
         match take_state(host, format, pause) {
@@ -113,7 +114,7 @@ impl Snapshots {
         state
     }
 
-    /// Reports the end of a transfer to Raft. If Raft waits for another snapshot already, it has to ask again.
+    /// Reports the result of a transfer to Raft. If Raft has requested another snapshot meanwhile, it then repeats that request.
     pub fn sent(&self, host: &impl Host, to: NodeId, arrived: bool) {
         self.outgoing.lock().ended(to, arrived, host.now());
         report(host, to, arrived);
@@ -138,7 +139,7 @@ impl Snapshots {
         // Two leaders may send the same snapshot, and its file may be in use.
         let is_known = self.accepted.lock().contains_key(&index);
         if index.0 <= host.engine().status().applied() {
-            // The log has overtaken it: Raft responds, and does not install it.
+            // The member has already applied this index, so Raft responds to the snapshot without installing it.
             discard();
         } else if !is_known {
             let prepared = prepare(snapshot).inspect_err(|error| {
@@ -154,7 +155,7 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Keeps a state for [`Snapshots::install`], where there is no Raft to receive it.
+    /// Keeps a state for [`Snapshots::install`] on a replica, which has no Raft to receive it.
     pub fn accept(&self, index: Index, prepared: Prepared<'static>) {
         self.accepted.lock().insert(index, Some(prepared));
     }
@@ -187,7 +188,7 @@ impl Snapshots {
         let mut accepted = self.accepted.lock();
         let later = accepted.split_off(&applied.next());
         let past = std::mem::replace(&mut *accepted, later);
-        // Dropping a state takes time.
+        // The lock is released first, since dropping a state is slow.
         drop(accepted);
         past.into_keys().collect()
     }
@@ -219,17 +220,15 @@ fn take_state(
     Ok((snapshot, OutgoingState { view, layout }))
 }
 
-/// Proposes an entry without effect after a snapshot was sent. etcd counts applied entries only by entries: after a
-/// snapshot of more than 5000 entries without one after it, a member of 3.6 or 3.7 believes to be that far behind. It
-/// refuses all writes with `too many requests`, its own announcement too, until an entry arrives.
+/// Proposes an entry without effect after a snapshot was sent. etcd 3.6 and 3.7 advance their count of applied entries only when they apply an entry. After a snapshot that covers more than 5000 entries, such a member believes that it is that far behind. It refuses all writes with `too many requests`, including the publication of its own URLs, until an entry arrives.
 ///
-/// An empty entry would do, but each leader's term begins with one, which renews leases.
+/// The entry is not empty, because an empty entry marks the start of a leader's term, and renews all leases.
 fn append_no_op(host: &impl Host) {
     let engine = host.engine();
     if engine.status().is_leader() {
         let nothing = LeaseCheckpointRequest { checkpoints: Vec::new() };
         let proposal = internal_proposal(&nothing, Some(engine.primary_term()), Caller::default());
-        // Refused only if the member stops, or if so much waits that entries follow anyway.
+        // The proposal is refused only if the member stops, or if so many proposals wait that other entries follow anyway.
         let _: Result<(), Error> = engine.inbox().submit(&mut vec![proposal], None);
     }
 }

@@ -1,8 +1,6 @@
 //! How a member gets from its WAL and its database to a running Raft node: [`recover`], and then [`restore_node`].
 //!
-//! A new member writes the log that etcd would: an entry for each first member of the cluster, committed in term 1, or none if it
-//! joins an existing cluster. From then on a first start and a restart are the same: read the WAL after the database's consistent
-//! index, finish an interrupted install, and let Raft apply what is committed.
+//! A new member writes the log that etcd would: an entry for each initial member of the cluster, committed in term 1, or none if it joins an existing cluster. From then on a first start and a restart are the same: read the WAL after the database's consistent index, finish an interrupted install of a snapshot, and let Raft apply what is committed.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
@@ -18,7 +16,7 @@ use prost::Message as _;
 use raft::{Entry, HardState, Index, NodeId, Restored, SnapshotMeta, Term};
 use wal::{Disk, Recovered, Wal, WalError};
 
-use crate::DutySettings;
+use crate::ControllerSettings;
 use crate::leadership::lost_entries;
 use crate::membership::versions;
 
@@ -43,7 +41,7 @@ pub trait DataDirectory {
     /// Decides how the log of a new member begins, and writes all files that must exist before its WAL does.
     fn prepare_first_start(&mut self) -> Result<FirstLog, Self::Error>;
 
-    /// Checks that a WAL with this metadata belongs to the database, where their requests do not show that.
+    /// Checks by its metadata that the WAL belongs to the database. Called only if comparing their last requests ([`LogMatch`]) decides nothing.
     fn check_wal(&self, metadata: &[u8]) -> Result<(), Self::Error>;
 
     /// Installs the snapshot that the WAL refers to, if there is one, and removes the files of all others.
@@ -59,14 +57,14 @@ pub struct FirstLog {
     pub cluster_id: u64,
     /// The hard state, by which all of `entries` are committed.
     pub hard_state: Option<HardState>,
-    /// One configuration entry for each first member; none for a member that joins.
+    /// One configuration entry for each initial member; none for a member that joins.
     pub entries: Vec<Entry>,
 }
 
 /// Why the stored data cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StartupError {
-    /// The database has applied so many entries, and there is no WAL. With a new WAL they would be applied twice.
+    /// The database has applied this number of entries, but there is no WAL. With a new WAL they would be applied twice.
     #[error("the database has applied {0} Raft log entries, but the WAL is missing")]
     WalMissing(u64),
     /// The WAL cannot be read or created.
@@ -116,7 +114,7 @@ pub struct StoredMember {
 /// Reads the WAL and the state of a member whose database is open. At its first start, creates the WAL.
 pub fn recover<D: DataDirectory>(
     directory: &mut D,
-    settings: &DutySettings,
+    settings: &ControllerSettings,
     backend: &Backend,
     options: apply::Options,
 ) -> Result<StoredMember, D::Error> {
@@ -128,7 +126,7 @@ pub fn recover<D: DataDirectory>(
         let FirstLog { id, cluster_id, hard_state, entries } = directory.prepare_first_start()?;
         let metadata = Metadata { node_id: Some(id), cluster_id: Some(cluster_id) }.encode_to_vec();
         let (disk, path, options) = directory.wal();
-        // All at once: a log with only some of its first entries would have only some of the voters.
+        // The WAL is created atomically, since a log with only some of its first entries would have only some of the voters.
         let wal = Wal::bootstrap(disk, path, &metadata, options, hard_state.as_ref(), &entries);
         drop(wal.map_err(StartupError::Wal)?);
     }
@@ -173,14 +171,14 @@ fn open_machine(backend: &Backend, options: apply::Options) -> Result<(Machine, 
     })
 }
 
-/// The log that every founder of a cluster begins with: one committed entry for each of them, as in etcd.
-pub fn founding_entries<'a>(founders: impl IntoIterator<Item = &'a Member>) -> (HardState, Vec<Entry>) {
+/// The log that every initial member of a cluster begins with: one committed entry for each of them, as in etcd.
+pub fn initial_entries<'a>(members: impl IntoIterator<Item = &'a Member>) -> (HardState, Vec<Entry>) {
     let encode = |member: &Member| (NodeId(member.id), Arc::from(&*apply::to_json(member)));
-    raft::bootstrap(&founders.into_iter().map(encode).collect::<Vec<_>>())
+    raft::bootstrap(&members.into_iter().map(encode).collect::<Vec<_>>())
 }
 
 /// Raft's settings for the member `id`.
-pub fn raft_config(settings: &DutySettings, id: u64, seed: u64) -> raft::Config {
+pub fn raft_config(settings: &ControllerSettings, id: u64, seed: u64) -> raft::Config {
     let defaults = raft::Config::new(NodeId(id), seed);
     let limits = raft::Limits {
         catch_up_entries: settings.catchup_entries,
@@ -205,7 +203,7 @@ pub fn restore_node(
     machine: &Machine,
     ((index, term), recovered): ((Index, Term), Recovered),
     state: &MemberState,
-    settings: &DutySettings,
+    settings: &ControllerSettings,
 ) -> Result<Node, StartupError> {
     let conf_state = machine.conf_state().clone();
     let snapshot = match index {

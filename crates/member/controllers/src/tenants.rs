@@ -3,7 +3,7 @@
 use api::cairnpb::{ChangeTenantRequest, StateChange};
 use apply::tenancy::{TenancyChange, Tenant};
 
-use crate::capabilities::{Capability, Obstacle, require_all};
+use crate::capabilities::{Capability, CapabilityError, require_all};
 use crate::{MembershipHost, ProposalError};
 
 /// Why a tenant was not changed.
@@ -14,7 +14,7 @@ pub enum TenantError {
     Invalid(String),
     /// A member would not enforce the tenant's rules.
     #[error("all members must support tenants, but {0}")]
-    Unsupported(Obstacle),
+    Unsupported(CapabilityError),
     /// The proposal has failed.
     #[error("{0}")]
     Proposal(#[from] ProposalError),
@@ -33,7 +33,7 @@ pub async fn change(host: &impl MembershipHost, request: ChangeTenantRequest) ->
     Ok(host.commit(StateChange::from(change), None).await?)
 }
 
-/// Such a request also repairs a member that missed a change while it ran etcd.
+/// A request that sets every field of the tenant, and so also repairs a member that missed a change while it ran etcd.
 fn with_all_fields(tenant: Tenant) -> ChangeTenantRequest {
     ChangeTenantRequest {
         name: tenant.name,

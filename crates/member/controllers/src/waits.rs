@@ -1,4 +1,4 @@
-//! Why work is retried, for `cairn status` and a metric.
+//! Records the work that keeps failing and why, for `cairn status` and a metric.
 //!
 //! [`retry`] repeats work until it succeeds. A loop that goes on after a success passes the result of each attempt to
 //! [`report`] itself. Work that has failed repeatedly for some seconds is logged, and is [`current`] until it succeeds, its
@@ -25,14 +25,14 @@ pub(crate) const QUORUM_BACKOFF: Backoff =
 pub enum Work {
     /// Writing and applying entries.
     Apply,
-    /// The reads and proposals with which a member that has started becomes ready.
+    /// The reads and proposals with which a starting member becomes ready.
     Start,
     /// Recording in the data directory that this process follows a promoted cluster.
     ChangeOfRole,
     /// The request for this member's repair.
     Repair,
     /// The proposal that asks for a full backup, after a member was found to differ.
-    Verdict,
+    FullBackupRequest,
     /// A snapshot for a member, which may be this one.
     Snapshot(u64),
     /// The promotion of a learner that has caught up.
@@ -57,7 +57,7 @@ struct Wait {
 }
 
 impl Waits {
-    /// Returns the error if its report begins now.
+    /// Records the result of an attempt. Returns the error if the work has just exceeded the grace period, and is to be logged.
     fn note(&self, work: Work, error: Option<String>, term: u64, now: Duration) -> Option<String> {
         let mut waits = self.0.lock();
         waits.retain(|known, wait| wait.term == term && (*known != work || error.is_some()));
@@ -84,7 +84,7 @@ pub async fn retry<T, E: Display, Attempt: Future<Output = Result<T, E>>>(
     clock::retry(member, backoff, attempt, report).await
 }
 
-/// Notes the result of an attempt: its error, or none after a success.
+/// Records the result of an attempt: its error, or None after a success.
 pub fn report(member: &impl LocalMember, work: Work, error: Option<&dyn Display>) {
     let error = error.map(ToString::to_string);
     let begun = member.phases().waits.note(work, error, member.raft().term(), member.now());
@@ -93,7 +93,7 @@ pub fn report(member: &impl LocalMember, work: Work, error: Option<&dyn Display>
     }
 }
 
-/// For each work that keeps failing: what it is, why, and the next step.
+/// A message for each kind of work that keeps failing: what it is, why it fails, and what the operator should do.
 pub fn current(member: &impl LocalMember) -> Vec<String> {
     let reasons = member.phases().waits.reasons(member.raft().term());
     reasons
@@ -102,7 +102,7 @@ pub fn current(member: &impl LocalMember) -> Vec<String> {
         .collect()
 }
 
-/// None if the work is no longer needed.
+/// The operator's message for failing work, or None if the work is no longer needed.
 fn describe(cluster: &apply::Cluster, own: u64, work: Work, reason: &str) -> Option<String> {
     const SNAPSHOT: &str = "Check that the member has free disk space, and read its server log and the \
                             leader's. The leader retries with backoff.";
@@ -124,7 +124,7 @@ fn describe(cluster: &apply::Cluster, own: u64, work: Work, reason: &str) -> Opt
         Work::Repair => {
             ("This member's repair is blocked".to_owned(), "Remove that cause, or replace the member.")
         }
-        Work::Verdict => (
+        Work::FullBackupRequest => (
             "The full backup that a member with different data makes necessary cannot be requested"
                 .to_owned(),
             "Check that a quorum runs, and run `cairn backup now`.",
@@ -196,7 +196,7 @@ mod tests {
             (Work::Start, "its start: why. Check that a quorum"),
             (Work::ChangeOfRole, "promoted cluster: why. Check the disk"),
             (Work::Repair, "blocked: why. Remove"),
-            (Work::Verdict, "requested: why. Check"),
+            (Work::FullBackupRequest, "requested: why. Check"),
             (Work::Snapshot(1), "cannot receive a snapshot: why. Check"),
             (Work::Snapshot(2), "2 cannot be sent a snapshot: why. Check"),
             (Work::Promotion(10), "a cannot be promoted: why. Start"),

@@ -21,7 +21,7 @@ use server::{Server, Serving};
 use tokio::sync::{Mutex, mpsc, watch};
 use web::MemberPorts;
 
-pub use server::{Config as MemberConfig, DutySettings, Member, StartError, ThreadFailure};
+pub use server::{Config as MemberConfig, ControllerSettings, Member, StartError, ThreadFailure};
 pub use tls::Listener;
 pub use web::{Listeners, Settings as PortSettings};
 
@@ -46,7 +46,7 @@ impl Config {
     /// A cluster of one member on two free ports of 127.0.0.1. The data directory is created if it does not exist.
     ///
     /// # Errors
-    /// No port can be bound.
+    /// A port cannot be bound.
     pub fn local(data_dir: impl Into<PathBuf>) -> io::Result<Self> {
         let bind = || transport::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false);
         let urls =
@@ -54,7 +54,7 @@ impl Config {
         let (client, peer) = (bind()?, bind()?);
         let defaults = MemberConfig::new(data_dir.into());
         let member = MemberConfig {
-            duties: DutySettings {
+            duties: ControllerSettings {
                 client_urls: urls(&client)?,
                 peer_urls: urls(&peer)?,
                 initial_cluster: BTreeMap::from([(defaults.duties.name.clone(), urls(&peer)?)]),
@@ -91,9 +91,9 @@ impl std::error::Error for Error {}
 /// The reason why a running member cannot continue. The caller should stop it.
 #[derive(Clone, Debug)]
 pub enum Ended {
-    /// One of its threads failed, for example because of a disk error.
+    /// One of the member's threads failed, for example because of a disk error.
     Failed(Arc<ThreadFailure>),
-    /// It was removed from its cluster.
+    /// The member was removed from its cluster.
     Removed,
 }
 
@@ -110,10 +110,10 @@ impl std::error::Error for Ended {}
 
 /// Opens the data directory and starts a member. Returns before the member has a leader; see [`Handle::ready`].
 ///
-/// It blocks while the data is read, so an async program should call it on a thread that may block.
+/// The call blocks while the data are read, so an async program should make it on a thread that may block.
 ///
 /// # Errors
-/// See [`Error`]. The sockets are closed then.
+/// See [`Error`]. The sockets are closed after an error.
 pub fn start(mut config: Config) -> Result<Handle, Error> {
     let role = server::prepare(&mut config.member, &mut server::Embedded).map_err(Error::Start)?;
     start_with(role, config, || ()).map(|(handle, ())| handle)
@@ -197,7 +197,7 @@ impl Handle {
     /// Waits until the cluster has a leader and this member serves all requests. There is no time limit.
     ///
     /// # Errors
-    /// The member ended first.
+    /// The member has failed, or was removed from its cluster, before it became ready.
     pub async fn ready(&self) -> Result<(), Ended> {
         let mut serving = self.serving.clone();
         tokio::select! {
@@ -210,7 +210,7 @@ impl Handle {
     /// The blocking form of [`Handle::ready`].
     ///
     /// # Errors
-    /// The member ended first.
+    /// As for [`Handle::ready`].
     pub fn wait_until_ready(&self) -> Result<(), Ended> {
         block_on(self.ready())
     }
@@ -236,9 +236,7 @@ impl Handle {
         }
     }
 
-    /// Stops the member: transfers its leadership, closes its connections and flushes its data. When this returns, its files
-    /// and ports are released, so a member can start on the same directory. The caller must not keep a clone of
-    /// [`Handle::member`], which holds the database open; this call waits a minute for it.
+    /// Stops the member: transfers its leadership, closes its connections and flushes its data. When this returns, its files and ports are released, so a member can start on the same directory. The caller must not keep a clone of [`Handle::member`], which holds the database open; this call waits up to a minute for such a clone to be dropped.
     ///
     /// # Errors
     /// The first failure of a thread, before or during the stop.
@@ -254,7 +252,7 @@ impl Handle {
     /// As [`Handle::stop`], but does not wait for a background job, such as a hash, that holds the database open.
     ///
     /// # Errors
-    /// Those of [`Handle::stop`].
+    /// As for [`Handle::stop`].
     pub fn stop_before_exit(mut self) -> Result<(), Ended> {
         self.shut_down();
         self.failures.get_mut().first_so_far().map_or(Ok(()), |failure| Err(Ended::Failed(failure)))

@@ -21,7 +21,7 @@ fn main() -> Result<(), Error> {
         let proposals = (0..BATCH).map(proposal).collect();
         let mut inputs = Inputs { proposals, reads: vec![ReadId(batch)], ..Inputs::default() };
         loop {
-            node.tell(std::mem::take(&mut inputs), Duration::ZERO);
+            node.feed(std::mem::take(&mut inputs), Duration::ZERO);
             let Some(ready) = node.ready() else { break };
             inputs.persisted = ready.persist.map(|persist| persist.id);
             inputs.applied =

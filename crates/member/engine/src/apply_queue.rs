@@ -15,8 +15,8 @@ use crate::apply_worker::ApplyWorker;
 use crate::host::{Host, Pause};
 
 /// The largest job that any thread may apply: entries, and their bytes.
-const FEW: usize = 4;
-const FEW_BYTES: usize = 64 << 10;
+const QUICK_ENTRIES: usize = 4;
+const QUICK_BYTES: usize = 64 << 10;
 
 /// The jobs that a thread applies before it returns to its own work.
 const MAX_QUICK_JOBS: usize = 64;
@@ -29,20 +29,19 @@ pub(crate) enum ApplyJob {
     Install(Snapshot),
 }
 
-/// The writer of the replicated state, and its jobs. Raft limits them: it returns a limited number of bytes that are
-/// not applied.
+/// The writer of the replicated state, and its jobs. The queue needs no limit, since Raft limits the bytes that it has returned and that are not yet applied.
 pub struct ApplyQueue {
     waiting: Mutex<Waiting>,
     /// Wakes the thread "apply".
     arrived: Condvar,
-    /// None after the end. A thread that releases it looks for new jobs afterwards.
+    /// `None` once applying has stopped or failed. A thread that releases this lock must check for new jobs afterwards.
     worker: Mutex<Option<Box<ApplyWorker>>>,
 }
 
 #[derive(Default)]
 struct Waiting {
     jobs: VecDeque<ApplyJob>,
-    /// True if the thread "apply" was woken, and has not looked for jobs since.
+    /// True if the thread "apply" was woken since the last [`ApplyQueue::take_call`].
     called: bool,
     closed: bool,
     /// The reason why another thread failed to apply a job.
@@ -58,7 +57,7 @@ impl ApplyQueue {
         }
     }
 
-    /// Adds a job, and wakes nobody: [`crate::drive`] looks for jobs at its end.
+    /// Adds a job without waking any thread: [`crate::drive`] checks for jobs before it returns.
     pub(crate) fn push(&self, job: ApplyJob) {
         let jobs = &mut self.waiting.lock().jobs;
         // Planted: snapshot-overtakes.
@@ -79,14 +78,14 @@ impl ApplyQueue {
         is_quick
     }
 
-    /// Takes the next job if it is a small one. Another thread may have taken the one before, and the room.
+    /// Takes the next job if it is quick and the write buffer has room. Both are checked again, since another thread may have applied a job meanwhile.
     fn take_quick(&self, backend: &Backend) -> Option<ApplyJob> {
         let jobs = &mut self.waiting.lock().jobs;
         let place = quick(jobs).filter(|_| backend.has_room())?;
         jobs.remove(place)
     }
 
-    /// Makes the thread "apply" end the member.
+    /// Makes the thread "apply" stop the member with this error.
     pub(crate) fn fail(&self, failure: String) {
         let mut waiting = self.waiting.lock();
         (waiting.failure, waiting.called) = (Some(failure), true);
@@ -125,7 +124,7 @@ pub fn run_apply_thread<H: Host>(host: &H) -> Result<(), String> {
     Ok(())
 }
 
-/// Does what that thread does between two waits.
+/// Applies all waiting jobs, as the thread "apply" does each time that it is woken.
 ///
 /// # Errors
 /// As [`run_apply_thread`].
@@ -147,8 +146,7 @@ pub fn apply_waiting<H: Host>(host: &H) -> Result<(), String> {
     }
 }
 
-/// Applies the small jobs that wait, unless another thread does so, which then looks for more itself. The thread
-/// "apply" gets the others. True if jobs may be left all the same.
+/// Applies the quick jobs that wait, and wakes the thread "apply" for any other. Returns at once if another thread is applying, since that thread checks for more jobs itself. Returns true if it stopped at [`MAX_QUICK_JOBS`], so that jobs may be left.
 pub(crate) fn apply_quick<H: Host>(host: &H) -> bool {
     let engine = host.engine();
     let queue = &engine.apply_queue;
@@ -169,7 +167,7 @@ pub(crate) fn apply_quick<H: Host>(host: &H) -> bool {
     true
 }
 
-/// Applies a job. If this fails or panics, the worker is gone, and no thread can go on with it.
+/// Applies a job. If this fails or panics, the worker is dropped, so that no thread applies anything to a half-changed state.
 fn apply_job<H: Host>(host: &H, worker: &mut Option<Box<ApplyWorker>>, job: ApplyJob) -> Result<(), Failure> {
     let Some(mut own) = worker.take() else { return Ok(()) };
     match job {
@@ -203,11 +201,11 @@ fn quick(jobs: &VecDeque<ApplyJob>) -> Option<usize> {
     jobs.front().is_some_and(is_quick).then_some(0)
 }
 
-/// True if this takes some microseconds, however large the state is.
+/// True if applying the job needs only microseconds, however large the state is.
 fn is_quick(job: &ApplyJob) -> bool {
     let ApplyJob::Committed(entries) = job else { return false };
     let is_put =
         |entry: &Entry| entry.kind == EntryKind::Normal && api::raft_request::is_simple_write(&entry.data);
     let bytes = || entries.iter().map(Entry::size).sum::<usize>();
-    entries.len() <= FEW && bytes() <= FEW_BYTES && entries.iter().all(is_put)
+    entries.len() <= QUICK_ENTRIES && bytes() <= QUICK_BYTES && entries.iter().all(is_put)
 }

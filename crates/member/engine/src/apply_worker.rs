@@ -1,13 +1,13 @@
 //! Applies committed entries in log order, in runs.
 //!
-//! For each run the machine makes the changes readable first. Then its answers and events leave together.
+//! For each run, the state machine first makes the changes readable. Then the results and events of the run are sent to the shards together.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType};
-use apply::{Applied, Body, Cluster, Correction, Doubts, Evidence, Failure, Machine, Rejection};
+use apply::{Applied, Body, Cluster, Correction, UndecidedConfChanges, Evidence, Failure, Machine, Rejection};
 use auth::Caller;
 use raft::{ConfChangeV2, Entry, EntryKind, Snapshot, Term};
 use watch::Batch;
@@ -16,29 +16,28 @@ use crate::drive::drive;
 use crate::host::{AppliedEntry, Host, Pause};
 use crate::leases;
 use crate::lost_leader;
-use crate::proposal::{Answer, Applying, RequestId, internal_proposal};
+use crate::proposal::{ProposalResult, Applying, RequestId, internal_proposal};
 
-/// A run ends once its events have so many bytes. Short entries can make large ones, by puts that keep their values, and the
-/// write buffer makes room only between runs.
+/// A run ends once its events have this many bytes. A short entry can produce large events, as with a put that keeps its value, and the write buffer frees space only between runs.
 const RUN_BYTES: usize = 8 << 20;
 
 /// The only writer of the replicated state, and the results of the present run.
 pub(crate) struct ApplyWorker {
     machine: Machine,
-    doubts: Doubts,
-    /// By shard.
-    answers: Vec<Vec<(RequestId, Answer)>>,
+    doubts: UndecidedConfChanges,
+    /// The results of the present run, by shard.
+    results: Vec<Vec<(RequestId, ProposalResult)>>,
     events: mvcc::Events,
-    /// Their [weight](crate::mailbox::weight).
+    /// The [weight](crate::mailbox::weight) of `events`.
     event_bytes: usize,
     conf_changes: Vec<ConfChangeV2>,
-    /// Answers to writes that exceeded the quota. They wait until the alarm is in force, so that a client finds it once
-    /// it has the answer (etcd does the same).
-    over_quota: Vec<(RequestId, Answer)>,
+    /// The results of writes that exceeded the quota. They are held until the NOSPACE alarm is active, so that a client which gets such a result also finds the alarm (etcd does the same).
+    over_quota: Vec<(RequestId, ProposalResult)>,
+    /// Whether the present run contains a compaction.
     compacts: bool,
-    /// Whether etcd's members have decided an entry.
-    has_asked_etcd: bool,
-    /// The term of a leader's first entry.
+    /// Whether etcd's members were queried to decide an entry of the present run.
+    has_queried_etcd: bool,
+    /// Set to the term if the present run contains the first entry of a leader.
     begins: Option<Term>,
 }
 
@@ -46,14 +45,14 @@ impl ApplyWorker {
     pub(crate) fn new(machine: Machine, shards: usize) -> ApplyWorker {
         ApplyWorker {
             machine,
-            doubts: Doubts::default(),
-            answers: (0..shards).map(|_| Vec::new()).collect(),
+            doubts: UndecidedConfChanges::default(),
+            results: (0..shards).map(|_| Vec::new()).collect(),
             events: mvcc::Events::default(),
             event_bytes: 0,
             conf_changes: Vec::new(),
             over_quota: Vec::new(),
             compacts: false,
-            has_asked_etcd: false,
+            has_queried_etcd: false,
             begins: None,
         }
     }
@@ -99,8 +98,8 @@ impl ApplyWorker {
         let last = entries[count - 1].index;
         if !self.over_quota.is_empty() {
             if engine.shared.alarms.get().no_space() {
-                for (id, answer) in std::mem::take(&mut self.over_quota) {
-                    self.answer(engine.id, id, answer);
+                for (id, result) in std::mem::take(&mut self.over_quota) {
+                    self.keep_result(engine.id, id, result);
                 }
             } else {
                 raise_no_space(host);
@@ -108,8 +107,8 @@ impl ApplyWorker {
         }
         self.seal(host);
         // Planted: etcd-decision-unflushed.
-        if std::mem::take(&mut self.has_asked_etcd) && !planted::is("etcd-decision-unflushed") {
-            // The WAL does not have the decision, and after a crash no etcd may be there to ask again.
+        if std::mem::take(&mut self.has_queried_etcd) && !planted::is("etcd-decision-unflushed") {
+            // The WAL does not record the decision, and after a crash no etcd member may be left to query again.
             engine.backend.flush_all().map_err(Failure::Backend)?;
         }
         engine.status.set_applied(last.0);
@@ -125,7 +124,7 @@ impl ApplyWorker {
         Ok(count)
     }
 
-    /// The time of an entry begins at the end of the one before, which `clock` has, so the clock is read once for each.
+    /// Applies one entry and collects its results. `clock` holds the time at which the previous entry ended, and is advanced, so that measuring needs one clock read per entry.
     fn apply_entry<H: Host>(
         &mut self,
         host: &H,
@@ -159,16 +158,16 @@ impl ApplyWorker {
         }
         self.conf_changes.extend(applied.conf_change.map(ConfChangeV2::from));
         let id = RequestId(applied.id);
-        // A replay must not collect long responses: their clients went with the earlier process.
+        // A replay must not collect long responses: their clients were connected to the earlier process.
         let is_long = matches!(&applied.outcome, Ok(reply) if matches!(reply.body, Body::Long(_)));
         if is_long && !engine.mailboxes.get(id.shard()).is_some_and(|mailbox| mailbox.expects(id)) {
             return Ok(());
         }
-        let answer = Answer::Applied(applied.outcome, Some(Applying { began, took }));
+        let result = ProposalResult::Applied(applied.outcome, Some(Applying { began, took }));
         if applied.raise_no_space {
-            self.over_quota.push((id, answer));
+            self.over_quota.push((id, result));
         } else {
-            self.answer(engine.id, id, answer);
+            self.keep_result(engine.id, id, result);
         }
         Ok(())
     }
@@ -181,12 +180,12 @@ impl ApplyWorker {
         entry: &Entry,
         now: Duration,
     ) -> Result<(Option<Entry>, Applied), Failure> {
-        let ask = |id| {
-            let evidence = host.ask_etcd(id, entry.index);
-            self.has_asked_etcd |= evidence != Evidence::NO_ETCD;
+        let query_etcd = |id| {
+            let evidence = host.query_etcd(id, entry.index);
+            self.has_queried_etcd |= evidence != Evidence::NO_ETCD;
             evidence
         };
-        let Some(correction) = self.doubts.correct(cluster, entry, host.allows_learners(), ask) else {
+        let Some(correction) = self.doubts.correct(cluster, entry, host.allows_learners(), query_etcd) else {
             return Ok((None, self.machine.apply(entry, now)?));
         };
         let is_refusal = matches!(correction, Correction::Refusal(_));
@@ -198,14 +197,14 @@ impl ApplyWorker {
         Ok((Some(corrected), applied))
     }
 
-    /// Keeps the answer to a request of one of this member's clients.
-    fn answer(&mut self, member: u64, id: RequestId, answer: Answer) {
+    /// Keeps a result for its shard, if a client of this member may be waiting for it.
+    fn keep_result(&mut self, member: u64, id: RequestId, result: ProposalResult) {
         // No client waits here for proposals of other members, or of the member itself.
         if id.0 == 0 || !id.may_be_of(member) {
             return;
         }
-        if let Some(answers) = self.answers.get_mut(id.shard()) {
-            answers.push((id, answer));
+        if let Some(results) = self.results.get_mut(id.shard()) {
+            results.push((id, result));
         }
     }
 
@@ -220,17 +219,17 @@ impl ApplyWorker {
         failpoints::hit("afterWritebackBuf");
         if compacts {
             failpoints::hit("compactAfterCommitScheduledCompact");
-            // On every member, and at once: the leader will ask for the hash of the history before it.
+            // Every member starts at once, since the leader will request the hash of the history before the compaction.
             host.compaction_applied();
         }
     }
 
-    /// Sends answers and events to the shards.
+    /// Sends results and events to the shards.
     fn send_results<H: Host>(&mut self, host: &H) {
         let bytes = std::mem::take(&mut self.event_bytes);
         let batch = Batch::new(std::mem::take(&mut self.events)).map(Arc::new);
-        for (mailbox, answers) in host.engine().mailboxes.iter().zip(&mut self.answers) {
-            mailbox.post_answers(answers);
+        for (mailbox, results) in host.engine().mailboxes.iter().zip(&mut self.results) {
+            mailbox.post_results(results);
             if let Some(batch) = &batch {
                 mailbox.post_events(batch, bytes);
             }

@@ -1,4 +1,4 @@
-//! The border of the pipeline at the committed entry.
+//! The boundary between the two halves of the pipeline: ordering entries, and applying them.
 //!
 //! Applying and serving need only what passes through these functions: committed entries in order, snapshots, read indexes,
 //! and the current leader. In a member, [`crate::drive`] gets them from Raft. A host without Raft

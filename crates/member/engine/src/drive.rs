@@ -1,9 +1,6 @@
-//! Any thread that queues input for raft may run it, under one lock.
+//! Runs Raft on whichever thread has queued input for it, under one lock.
 //!
-//! Raft has no thread. A thread that has put something into the inbox then tries to take the lock, and if it gets it,
-//! hands over everything that waits, its own input and others'. If it does not get it, the holder looks into the inbox
-//! once more after letting go, so nothing is left lying. This saves two thread switches per batch: a shard's read round
-//! is usually answered on the spot, and the thread of the log commits what it has just synced.
+//! Raft has no thread. A thread that has added an input to the inbox tries to take the lock. If it succeeds, it passes all waiting inputs to Raft, including those of other threads. If it fails, it returns: the holder checks the inbox again after releasing the lock, so no input is missed. This saves two thread switches per batch: a shard's read round usually completes on the shard's own thread, and the thread of the log commits what it has just synced.
 
 use std::sync::atomic::Ordering;
 
@@ -21,7 +18,7 @@ use crate::host::{Host, Pause};
 use crate::inbox::Inputs;
 use crate::log_writer::LogJob;
 use crate::node::Node;
-use crate::proposal::{Answer, RequestId};
+use crate::proposal::{ProposalResult, RequestId};
 use crate::raft_status::Leadership;
 
 /// Marks raft as broken and ends the member if the thread panics while it runs raft, even if a caller catches the panic.
@@ -36,7 +33,7 @@ impl Drop for BreakOnPanic<'_> {
     }
 }
 
-/// How often a thread runs raft before it returns to its own work. Others rarely add so many inputs.
+/// How often a thread runs Raft in a row before it returns to its own work. Other threads rarely add inputs fast enough to reach this.
 const MAX_RUNS: usize = 16;
 
 /// Gives raft all inputs that wait, unless another thread does so, and has committed entries applied. Must not be
@@ -45,8 +42,7 @@ pub fn drive<H: Host>(host: &H) {
     while drive_briefly(host) {}
 }
 
-/// The same for a thread that others wait for. If it returns true, inputs may be left: no other thread looks for them,
-/// so the caller must call it again soon.
+/// Like [`drive`], but with a bounded amount of work, for a thread that also serves clients. If it returns true, inputs may be left that no other thread will handle, so the caller must call it again soon.
 pub(crate) fn drive_briefly<H: Host>(host: &H) -> bool {
     let engine = host.engine();
     let Some(node) = &engine.node else {
@@ -57,7 +53,7 @@ pub(crate) fn drive_briefly<H: Host>(host: &H) -> bool {
     };
     for _ in 0..MAX_RUNS {
         if engine.inbox.is_empty() {
-            // The last thread that ran raft must do this itself.
+            // Only the thread that has run Raft last is certain to see the jobs that Raft has queued.
             return apply_quick(host);
         }
         host.pause(Pause::Step);
@@ -79,7 +75,7 @@ pub(crate) fn drive_briefly<H: Host>(host: &H) -> bool {
 /// Raft's state. Waits for the thread that runs raft, so it must not be called there. Without Raft it is the state of a
 /// follower that has only committed entries, and none in memory.
 pub fn status<H: Host>(host: &H) -> Status {
-    ask(host, Raft::status).unwrap_or_else(|| {
+    query_raft(host, Raft::status).unwrap_or_else(|| {
         let engine = host.engine();
         let (applied, commit) = (Index(engine.status.applied()), Index(engine.status.committed()));
         let term = Term(engine.status.term());
@@ -103,20 +99,20 @@ pub fn status<H: Host>(host: &H) -> Status {
 }
 
 /// Queries Raft, if there is one. Waits for the thread that runs it, so it must not be called there.
-pub fn ask<H: Host, T>(host: &H, question: impl FnOnce(&Raft) -> T) -> Option<T> {
-    let answer = question(host.lock(host.engine().node.as_ref()?).raft());
+pub fn query_raft<H: Host, T>(host: &H, query: impl FnOnce(&Raft) -> T) -> Option<T> {
+    let result = query(host.lock(host.engine().node.as_ref()?).raft());
     // Other threads left their inputs to the holder of the lock.
     drive(host);
-    Some(answer)
+    Some(result)
 }
 
-/// Tells raft all that waits, and has done what it returns.
+/// Passes all waiting inputs to Raft, and handles every `Ready` that results.
 fn run_raft<H: Host>(host: &H, node: &mut Node) {
     let engine = host.engine();
     let before = node.raft().recovery();
     let mut inputs = engine.inbox.take();
     recheck_changes(host, node, &mut inputs);
-    node.tell(inputs, host.now());
+    node.feed(inputs, host.now());
     let recovery = node.raft().recovery();
     if recovery != before {
         host.recovery_changed(recovery);
@@ -126,7 +122,7 @@ fn run_raft<H: Host>(host: &H, node: &mut Node) {
     engine.status.set_apply_stall(node.apply_stall);
     loop {
         let ready = node.ready();
-        // Before any other thread or member can learn of a commit, or of another voter.
+        // This must be published before any other thread or member can learn of a commit, or of another voter.
         engine.status.set_local_read_index(node.raft());
         let Some(ready) = ready else { break };
         host.observe_ready(&ready);
@@ -137,8 +133,7 @@ fn run_raft<H: Host>(host: &H, node: &mut Node) {
     }
 }
 
-/// A change of the members may have waited for another one, and was then checked against the members before that one. Two that
-/// each keep the quorum may lose it together. The proposer of a held change gets a timeout, as in etcd.
+/// Checks waiting membership changes against the present members, and drops those that would lose the quorum. A change that has waited behind another one was checked against the members before it, and two changes that each keep the quorum may lose it together. If the change was held for another member, its proposer gets a timeout, as in etcd.
 fn recheck_changes<H: Host>(host: &H, node: &mut Node, inputs: &mut Inputs) {
     let loses_quorum = |kind: EntryKind, data: &[u8]| {
         kind == EntryKind::ConfChange
@@ -152,7 +147,7 @@ fn recheck_changes<H: Host>(host: &H, node: &mut Node, inputs: &mut Inputs) {
     }
 }
 
-/// Does what raft wants. Nothing here waits: work that takes time is queued for its own thread.
+/// Carries out a `Ready`. Nothing here blocks: slow work is queued for its own thread.
 fn handle_ready<H: Host>(host: &H, raft: &Raft, ready: Ready) {
     let engine = host.engine();
     // First, since a member that no longer leads must not confirm reads.
@@ -189,18 +184,19 @@ fn handle_ready<H: Host>(host: &H, raft: &Raft, ready: Ready) {
     }
 }
 
+/// Reports a proposal that Raft has dropped to the shard that waits for it.
 fn dropped(engine: &Engine, id: RequestId, reason: DropReason) {
-    let answer = match reason {
-        // It is in no log, and can be proposed again when there is a leader, or when the change before it is applied.
+    let result = match reason {
+        // The proposal is in no log, and can be retried when there is a leader, or when the change before it is applied.
         DropReason::NoLeader
         | DropReason::Transferring
         | DropReason::NotMember
-        | DropReason::ConfChangePending => Answer::Postponed,
-        DropReason::Backlog => Answer::Failed(Error::TooManyRequests),
+        | DropReason::ConfChangePending => ProposalResult::Postponed,
+        DropReason::Backlog => ProposalResult::Failed(Error::TooManyRequests),
         // The change removes the last voter, or leaves no quorum.
-        DropReason::ConfChangeInvalid => Answer::Applied(Err(Rejection::NoVoters), None),
-        DropReason::TooManyLearners => Answer::Applied(Err(Rejection::TooManyLearners), None),
-        DropReason::OtherTerm => Answer::Failed(Error::NotLeader),
+        DropReason::ConfChangeInvalid => ProposalResult::Applied(Err(Rejection::NoVoters), None),
+        DropReason::TooManyLearners => ProposalResult::Applied(Err(Rejection::TooManyLearners), None),
+        DropReason::OtherTerm => ProposalResult::Failed(Error::NotLeader),
     };
-    engine.post_answer(id, answer);
+    engine.post_result(id, result);
 }

@@ -16,7 +16,7 @@ use crate::log_writer::LogJob;
 use crate::lost_leader::LostLeader;
 use crate::mailbox::Mailbox;
 use crate::node::Node;
-use crate::proposal::{Answer, MAX_SHARDS, RequestId};
+use crate::proposal::{ProposalResult, MAX_SHARDS, RequestId};
 use crate::queue::Queue;
 use crate::raft_status::RaftStatus;
 use crate::stall::{Stall, Waits};
@@ -35,7 +35,7 @@ pub struct Engine {
     /// Set if a thread has panicked while it ran raft, which must not be used again.
     pub(crate) broken: AtomicBool,
     pub(crate) log_queue: Queue<LogJob>,
-    /// Set while the WAL is larger than it may stay.
+    /// Set while the WAL exceeds its size limit.
     pub(crate) is_log_too_large: AtomicBool,
     pub(crate) log_reads: Queue<LogRead>,
     pub(crate) apply_queue: ApplyQueue,
@@ -46,7 +46,7 @@ pub struct Engine {
     primary_term: AtomicU64,
     /// The time at which this member last learned of another leader.
     pub(crate) leader_changed: Mutex<Option<Duration>>,
-    /// Until the requests that it may have had are answered.
+    /// The last leader that was lost, until the requests that were sent to it have been failed.
     pub(crate) lost_leader: Mutex<Option<LostLeader>>,
     pub(crate) election_ticks: u64,
 }
@@ -67,22 +67,20 @@ pub struct Parts<N = Node> {
     pub node: N,
     /// Threads that serve clients.
     pub shards: usize,
-    /// Bounds.
+    /// The limits of the pipeline.
     pub settings: Settings,
 }
 
 /// Limits of a pipeline. A member with little memory lowers the defaults.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// Entries applied before their answers leave: enough to share wake-ups, and few enough that the first answer does
-    /// not wait long.
+    /// The most entries in a run: enough to share wake-ups, and few enough that the first result does not wait long.
     pub run: usize,
     /// The bytes of events that may wait for a busy shard. Beyond this, the shard reads them from history instead.
     pub mailbox_bytes: usize,
     /// The bytes of proposals that may wait for raft before new ones are refused. Messages may have half as many.
     pub inbox_bytes: usize,
-    /// The checkpoints in one entry, where a leader writes those of all leases at once: some 150 kB, and a few
-    /// milliseconds of the applying thread.
+    /// The most lease checkpoints in one entry, when a leader checkpoints all leases at once. The default makes an entry of about 150 kB, which is applied in a few milliseconds.
     pub checkpoints_per_entry: usize,
 }
 
@@ -148,7 +146,7 @@ impl Engine {
         self.id
     }
 
-    /// Its cluster's id.
+    /// The cluster's ID.
     pub fn cluster_id(&self) -> u64 {
         self.cluster_id
     }
@@ -175,8 +173,8 @@ impl Engine {
     }
 
     /// The consequences of these waits for this member.
-    pub fn judge(&self, waits: Waits) -> Stall {
-        waits.judge(self.election_ticks, self.status.is_leader(), self.status.is_alone())
+    pub fn consequences(&self, waits: Waits) -> Stall {
+        waits.consequences(self.election_ticks, self.status.is_leader(), self.status.is_alone())
     }
 
     /// Raft's inputs. Call [`crate::drive`] after adding one.
@@ -204,7 +202,7 @@ impl Engine {
         &self.mailboxes
     }
 
-    /// The term in which this member is the primary for leases. Valid only while it is.
+    /// The term in which this member became the primary for leases, which decides their expiry. Valid only while it is the primary.
     pub fn primary_term(&self) -> Term {
         Term(self.primary_term.load(Ordering::Acquire))
     }
@@ -224,9 +222,9 @@ impl Engine {
     }
 
     /// Responds to a proposal that will not be applied.
-    pub fn post_answer(&self, id: RequestId, answer: Answer) {
+    pub fn post_result(&self, id: RequestId, result: ProposalResult) {
         if let Some(mailbox) = self.mailboxes.get(id.shard()) {
-            mailbox.post_answers(&mut vec![(id, answer)]);
+            mailbox.post_results(&mut vec![(id, result)]);
         }
     }
 
@@ -239,8 +237,7 @@ impl Engine {
 
     /// Ends a read round that a quorum has confirmed, now or once `index` is applied.
     pub fn confirm_read(&self, id: ReadId, index: Index) {
-        // The lock orders this look at `applied` against the applying thread's: either it is applied
-        // already, or `release_reads` finds the round in the list.
+        // The lock orders this read of `applied` with the applying thread's update: either the index is applied already, or `release_reads` finds the round in the list.
         let mut waiting = self.waiting_reads.lock();
         if self.status.applied() >= index.0 {
             drop(waiting);

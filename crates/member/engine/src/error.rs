@@ -9,11 +9,11 @@ pub enum Error {
     LeaderChanged,
     /// The request was not applied within the time allowed. Its outcome is unknown.
     Timeout,
-    /// The same, and a leader has failed during the request.
+    /// A timeout, during which a leader has failed. The outcome is unknown.
     TimeoutLeaderFail,
-    /// The same, and the connection to the leader or to a quorum was lost during the request.
+    /// A timeout, during which the connection to the leader or to a quorum was lost. The outcome is unknown.
     TimeoutConnectionLost,
-    /// No leader accepted the request within the time allowed. It is in no log, so another member may get it.
+    /// No leader accepted the request within the time allowed. It is in no log, so the client can safely retry at another member.
     NotProposed,
     /// The transfer of leadership took longer than allowed.
     TimeoutLeaderTransfer,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use backend::Flushed;
 use raft::{Index, Raft, SnapshotMeta, Term};
 
-use crate::drive::ask;
+use crate::drive::query_raft;
 use crate::host::{Host, Pause};
 use crate::log_writer::LogJob;
 
@@ -22,7 +22,7 @@ pub struct FlushPolicy {
     pub catch_up_entries: u64,
 }
 
-/// The thread that flushes.
+/// The state of the thread that flushes.
 pub struct Flusher {
     flushed_at: Duration,
     /// The index of the last snapshot record.
@@ -30,7 +30,7 @@ pub struct Flusher {
 }
 
 impl Flusher {
-    /// The age of applied changes counts from `now` on.
+    /// Creates a flusher that treats `now` as the time of the last flush.
     pub fn new(now: Duration) -> Flusher {
         Flusher { flushed_at: now, last_record: 0 }
     }
@@ -60,7 +60,8 @@ impl Flusher {
             "the database was flushed at entry {index}, before the WAL's last snapshot record at entry {last}"
         );
         let is_log_too_large = host.engine().is_log_too_large.load(Ordering::Relaxed);
-        if index - last >= if is_log_too_large { 1 } else { policy.entries_per_record } {
+        let entries_per_record = if is_log_too_large { 1 } else { policy.entries_per_record };
+        if index - last >= entries_per_record {
             self.last_record = flushed.index;
             write_snapshot_record(host, policy, &flushed);
         }
@@ -78,7 +79,7 @@ fn write_snapshot_record<H: Host>(host: &H, policy: &FlushPolicy, flushed: &Flus
     let meta = SnapshotMeta { conf_state: conf_state.unwrap_or_default(), index, term };
     let mut release_to = Index(flushed.index.saturating_sub(policy.catch_up_entries));
     let mut needed_after =
-        ask(host, Raft::needed_after).flatten().into_iter().chain(host.log_needed_after()).min();
+        query_raft(host, Raft::needed_after).flatten().into_iter().chain(host.log_needed_after()).min();
     // Planted: release-unflushed.
     if planted::is("release-unflushed") {
         (release_to, needed_after) = (Index(engine.status.applied()), None);

@@ -1,4 +1,4 @@
-//! Which stream of a runtime thread reads history next.
+//! Decides which watch stream of a shard reads past events from the database next.
 //!
 //! A step of reading history takes up to some milliseconds. If a thousand streams are behind, as after a restart of
 //! their clients, each of them is ready to take one, and all other connections of the thread would wait for a thousand
@@ -9,11 +9,11 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use watch::StreamId;
 
-/// The streams that are to read history, served in a circle.
+/// The streams that need to read history, served round-robin.
 #[derive(Debug, Default)]
 pub(crate) struct HistoryTurns {
     waiting: BTreeSet<StreamId>,
-    /// May take a step as soon as their connections have room.
+    /// The streams that may read one step as soon as their connections have room.
     permitted: BTreeSet<StreamId>,
     /// The stream that was permitted last.
     last: Option<StreamId>,

@@ -41,14 +41,13 @@ pub trait Host: Sized {
     /// True if one of the peers is an etcd member.
     fn has_etcd_peer(&self) -> bool;
 
-    /// False with `--max-learners=0`.
+    /// Whether learners may be added. False with `--max-learners=0`.
     fn allows_learners(&self) -> bool {
         true
     }
 
-    /// Asks the other members what etcd has made of a [doubtful](apply::Doubts) learner in this entry. Called by the thread "apply" alone, which
-    /// it blocks for some round trips, or for seconds if a member is silent.
-    fn ask_etcd(&self, _learner: u64, _entry: raft::Index) -> Evidence {
+    /// Queries the other members whether etcd has accepted the [undecided](apply::UndecidedConfChanges) learner in this entry. Only the thread "apply" calls this. It blocks for some round trips, or for seconds if a member does not respond.
+    fn query_etcd(&self, _learner: u64, _entry: raft::Index) -> Evidence {
         Evidence::NO_ETCD
     }
 
@@ -84,7 +83,7 @@ pub trait Host: Sized {
     /// A compaction was applied: its rows can be removed.
     fn compaction_applied(&self);
 
-    /// So many leases have expired, and their revocations are proposed.
+    /// This number of leases has expired, and their revocations are proposed.
     fn leases_expired(&self, leases: usize);
 
     /// The log begins to write, or has finished.
@@ -96,10 +95,10 @@ pub trait Host: Sized {
     /// The number of watchers of one shard has changed.
     fn watchers_changed(&self, before: watch::Counts, now: watch::Counts);
 
-    /// The error for a request that was made at `since` and is not answered in time.
+    /// The error for a request that was made at `since` and has timed out.
     fn timeout(&self, since: Duration) -> Error;
 
-    /// The entry after which processes that are no members still need the log.
+    /// The index after which replicas or backups still need the entries of the log.
     fn log_needed_after(&self) -> Option<raft::Index> {
         None
     }
@@ -114,7 +113,7 @@ pub trait Host: Sized {
         0
     }
 
-    /// Other threads may run before this one goes on. A simulator decides here whether they do; a server does nothing.
+    /// Marks a point at which other threads may run. A simulator decides here whether they do; a server does nothing.
     #[inline(always)]
     fn pause(&self, _before: Pause) {}
 
@@ -124,7 +123,7 @@ pub trait Host: Sized {
         lock.lock()
     }
 
-    /// Shows what raft wants to a simulator's checks.
+    /// Shows each `Ready` to a simulator's checks.
     #[inline(always)]
     fn observe_ready(&self, _ready: &Ready) {}
 }
@@ -146,22 +145,22 @@ pub enum Pause {
 pub struct AppliedEntry<'a> {
     /// The entry.
     pub entry: &'a Entry,
-    /// Its outcome.
+    /// The outcome of the entry.
     pub applied: &'a Applied,
-    /// The time it took.
+    /// The time spent applying the entry.
     pub took: Duration,
-    /// The members before it, if it is a configuration change.
+    /// The members before the entry, if it is a configuration change.
     pub before: Option<Arc<Cluster>>,
 }
 
 /// A batch of writes to the log that is durable.
 #[derive(Clone, Copy, Debug)]
 pub struct Synced {
-    /// The last of raft's writes in it.
+    /// The last of Raft's writes in the batch.
     pub last: Option<PersistId>,
-    /// Its bytes.
+    /// The size of the batch in bytes.
     pub bytes: usize,
-    /// The time to encode and write it.
+    /// The time spent encoding and writing the batch.
     pub writing: Duration,
     /// The time of the sync.
     pub syncing: Duration,

@@ -1,7 +1,6 @@
-//! What waits for raft.
+//! The queue of inputs for Raft.
 //!
-//! All of it is taken at once, so that all proposals of a moment become one append to the log, and all reads of a moment
-//! share one round.
+//! All inputs are taken at once, so that all waiting proposals become one append to the log, and all waiting reads share one round.
 
 use parking_lot::Mutex;
 use raft::{Body, ConfChangeV2, Entry, Index, Message, NodeId, PersistId, Proposal, Raft, ReadId};
@@ -12,10 +11,10 @@ use crate::stall::Waits;
 /// The default of [`crate::Settings::inbox_bytes`].
 pub(crate) const MAX_WAITING_BYTES: usize = 128 << 20;
 
-/// A call that tells raft something.
+/// A closure that reports something to Raft, such as an unreachable peer or the entries that it has requested.
 pub type Call = Box<dyn FnOnce(&mut Raft) + Send>;
 
-/// What raft has to be told, in the order in which [`crate::Node::tell`] does so.
+/// The inputs for Raft, in the order in which [`crate::Node::feed`] passes them on.
 #[derive(Default)]
 pub struct Inputs {
     /// The process has not run for an election timeout or more: [`Raft::stalled`].
@@ -24,14 +23,13 @@ pub struct Inputs {
     pub is_leaving: bool,
     /// The waits at the latest tick. The node counts those for the WAL and for applying itself.
     pub waits: Option<Waits>,
-    /// How far the log is applied, each time with the configuration changes that were among the last entries, except for
-    /// those that the machine refused.
+    /// The applied indexes, in order. Each comes with the configuration changes that were applied since the previous one, except for those that the state machine refused.
     pub applied: Vec<(Vec<ConfChangeV2>, Index)>,
     /// All writes up to this one are durable.
     pub persisted: Option<PersistId>,
     /// Messages of other members, in order of arrival.
     pub messages: Vec<Message>,
-    /// News of other members, and answers to what raft has asked for.
+    /// Reports about other members, and the results of reads and snapshots that Raft has requested.
     pub calls: Vec<Call>,
     /// Ticks of time that have passed.
     pub ticks: u64,
@@ -39,7 +37,7 @@ pub struct Inputs {
     pub proposals: Vec<Proposal>,
     /// Proposals of replicas, whose clients do not wait here.
     pub relayed: Vec<Entry>,
-    /// The member that is to lead.
+    /// The member to which the leadership is to be transferred.
     pub transfer: Option<NodeId>,
     /// Read rounds of this member.
     pub reads: Vec<ReadId>,
@@ -48,8 +46,7 @@ pub struct Inputs {
 /// The inputs that wait. Any thread adds to them; call [`crate::drive`] afterwards.
 pub struct Inbox {
     inner: Mutex<Inner>,
-    /// The bytes of proposals that may wait. Messages beyond half of it are dropped: raft sends them again, and that is more
-    /// than a leader has under way to one follower.
+    /// The bytes of proposals that may wait. Messages have half of this limit, which is more than a leader has in flight to one follower. Further messages are dropped, and Raft sends them again.
     max_bytes: usize,
 }
 
@@ -64,7 +61,7 @@ struct Inner {
     inputs: Inputs,
     /// True if raft must run. An applied index alone is no reason: it only lets raft drop entries from memory.
     is_due: bool,
-    /// True if the next applied index is a reason all the same.
+    /// True if Raft must also run for the next applied index, because it withholds an acknowledgement until then.
     awaits_applied: bool,
     /// The sizes of the proposals and of the messages.
     proposal_bytes: usize,
@@ -116,13 +113,12 @@ impl Inbox {
         Ok(())
     }
 
-    /// Adds that all writes up to `id` are durable.
+    /// Reports that all writes up to `id` are durable.
     pub fn persisted(&self, id: PersistId) {
         self.add(|inputs| inputs.persisted = Some(id));
     }
 
-    /// Adds that the log is applied up to `index`, with these configuration changes, and empties their list. True if raft
-    /// waits for that.
+    /// Reports that the log is applied up to `index`, with these configuration changes, and empties `changes`. Returns true if Raft must run now.
     pub fn applied(&self, index: Index, changes: &mut Vec<ConfChangeV2>) -> bool {
         let inner = &mut *self.inner.lock();
         assert!(index >= inner.applied, "entry {index} is applied after entry {}", inner.applied);
@@ -136,14 +132,14 @@ impl Inbox {
         is_awaited
     }
 
-    /// Has raft run as soon as more of the log is applied.
+    /// Makes Raft due as soon as more of the log is applied.
     pub(crate) fn await_applied(&self) {
         let inner = &mut *self.inner.lock();
         inner.awaits_applied = true;
         inner.is_due |= !inner.inputs.applied.is_empty();
     }
 
-    /// Adds that a snapshot is installed. Raft waits for that.
+    /// Reports that a snapshot is installed, which makes Raft due.
     pub fn installed(&self, index: Index) {
         self.applied(index, &mut Vec::new());
         self.add(|_| {});
@@ -174,7 +170,7 @@ impl Inbox {
         dropped
     }
 
-    /// Adds a call that tells raft something of another member. Each is followed by [`crate::drive`], so few wait.
+    /// Adds a [`Call`]. Calls need no limit: each is followed by [`crate::drive`], so few wait.
     pub fn call(&self, call: impl FnOnce(&mut Raft) + Send + 'static) {
         let inner = &mut *self.inner.lock();
         if !inner.stopped {
@@ -198,8 +194,7 @@ impl Inbox {
         self.add(|inputs| inputs.transfer = Some(to));
     }
 
-    /// Adds ticks of the clock. Those of several calls count as those of one, so that a process
-    /// that was paused does not campaign at once. `stalled`: the process has not run for an election timeout or more.
+    /// Adds ticks of the clock. If several calls wait, only the largest number counts, so that a process that was paused does not campaign at once. `stalled` means that the process has not run for an election timeout or more.
     pub fn tick(&self, ticks: u64, stalled: bool) {
         self.add(|inputs| {
             inputs.ticks = inputs.ticks.max(ticks);
@@ -207,7 +202,7 @@ impl Inbox {
         });
     }
 
-    /// Adds ticks for time that has not passed, for a member that would have heard a leader by now if there were one.
+    /// Adds ticks for time that has not passed, to shorten the election timeout of a member that would have been contacted by a leader by now if there were one.
     pub fn advance_clock(&self, ticks: u64) {
         self.add(|inputs| inputs.ticks = ticks);
     }
@@ -251,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_applied_index_does_not_run_raft() {
+    fn every_input_except_an_applied_index_runs_raft() {
         let inbox = Inbox::default();
         inbox.applied(Index(3), &mut Vec::new());
         inbox.applied(Index(4), &mut Vec::new());

@@ -39,22 +39,21 @@ pub fn tick<H: Host>(host: &H, stalled: bool) {
     if !engine.status.is_leader() {
         return;
     }
-    let (now, stall) = (host.now(), engine.judge(engine.status.waits()));
+    let (now, stall) = (host.now(), engine.consequences(engine.status.waits()));
     // Planted: waits-count.
     if stall.pauses_leases && !planted::is("waits-count") {
         return;
     }
     let is_fenced = engine.shared.cluster.get().lineage.fence.is_some();
-    // The end of a lease deletes its keys, whatever their permissions are.
+    // Revoking a lease deletes its keys whatever their permissions are, so it runs as root.
     let caller = internal_caller(&engine.shared.auth);
     let may_checkpoint = may_checkpoint(host) && !stall.skips_checkpoints;
     let mut lessor = engine.shared.lessor.lock();
-    // Bound to this term: if another member leads by then, it knows of renewals that this one does not, and this one's
-    // knowledge must not end a lease.
+    // The proposals are bound to this term. A later leader may know of renewals that this one does not, so this leader's revocations must not take effect in a later term.
     let term = engine.primary_term();
     let (committed, applied) = (engine.status.committed(), engine.status.applied());
-    lessor.note_backlog(now, committed, applied);
-    // A fenced cluster would refuse the revocations.
+    lessor.record_backlog(now, committed, applied);
+    // A cluster that is fenced for the promotion of a replica refuses all writes, including revocations.
     let limit = if is_fenced { 0 } else { revokes(committed.saturating_sub(applied), lessor.revoking()) };
     let mut proposals: Vec<Proposal> = lessor
         .expired(now, limit)

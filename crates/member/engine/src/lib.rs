@@ -1,9 +1,8 @@
-//! The pipeline of one member: propose, read, persist, apply, answer, flush.
+//! The pipeline of one member: propose, read, persist, apply, respond, flush.
 //!
 //! # Problem
 //!
-//! What raft wants must be done in a certain order, on several threads, while clients wait. Mistakes in that order show
-//! themselves once in a million requests, and only if one thread overtakes another at the wrong moment.
+//! The work that Raft requests must be done in a certain order, on several threads, while clients wait. A mistake in that order shows once in a million requests, and only if one thread overtakes another at the wrong time.
 //!
 //! # Idea
 //!
@@ -13,12 +12,13 @@
 //!
 //! ```text
 //!  shards ──inbox──▶ (raft) ──log queue──▶ log ──inbox──▶ (raft) ──apply queue──▶ apply
-//!    ◀──mailbox───── answers, events ───────────────────────────────────────────────┤
+//!    ◀──mailbox───── results, events ───────────────────────────────────────────────┤
 //!                          log: drop segments ◀── flusher ◀── write buffer ◀────────┘
 //! ```
 //!
-//! Every queue is emptied at once. So one wake-up, one append to the log, one sync and one answer serve all requests of a
-//! moment, and a single request is not delayed.
+//! Every queue is emptied as a whole. So one wake-up, one append to the log, one sync and one batch of results serve all requests that are waiting, and a single request is not delayed.
+//!
+//! A *shard* is a single-threaded runtime that serves client connections. A *read round* is one ReadIndex request, which the linearizable reads of a shard share. A *run* is a group of consecutive entries that are applied together. The *machine* is the replicated state machine, and the *lessor* is its table of leases. `planted::is` enables a deliberate bug, in test builds only.
 //!
 //! | step | called by |
 //! |---|---|
@@ -42,10 +42,9 @@
 //!
 //! # A write with one voter
 //!
-//! [`Node`] owns raft. It is told what has happened ([`Inputs`]), and returns what is to be done ([`raft::Ready`]), without
-//! threads, clock or I/O. Both have raft's own names.
+//! [`Node`] owns Raft. It receives what has happened ([`Inputs`]), and returns what is to be done ([`raft::Ready`]), without threads, clock or I/O. Inputs and outputs have Raft's own names.
 //!
-//! | told | ready |
+//! | input | ready |
 //! |---|---|
 //! | `proposals: [a, b]` | `persist: 3` with the entries `4: a, 5: b` |
 //! | `proposals: [c]` | `persist: 4` with `6: c`: it does not wait for the first write |
@@ -58,11 +57,11 @@
 //!
 //! # What a node adds to a raft
 //!
-//! - A leader whose disk does not answer for an election timeout transfers its leadership to a member whose disk is known
+//! - A leader whose disk does not respond for an election timeout transfers its leadership to a member whose disk is known
 //!   to be faster. If all disks are slow there is none, and it stays.
 //! - A member declines the leadership while it cannot apply entries, or while the others cannot connect to it ([`Stall`]).
 //! - Proposals of other members wait while no leader accepts them.
-//! - A member that is far behind in applying delays its acknowledgements, and then takes no entries ([`Node::limit_backlog`]).
+//! - A member that is far behind in applying delays its acknowledgements, and then accepts no entries ([`Node::limit_backlog`]).
 //! - The only voter leads at once when it starts.
 //! - The commit index of a configuration change is synced, and a leader applies the change only when a majority has that
 //!   index on its disk.
@@ -74,18 +73,16 @@
 //! | lock | held during |
 //! |---|---|
 //! | the apply worker | applying a job, which may run raft |
-//! | the node | telling raft what waits, and handling what it returns |
+//! | the node | passing the inputs to Raft, and handling what it returns |
 //! | the lessor | single operations |
 //! | waiting reads | ending read rounds |
 //! | inbox, queues, mailboxes | adding and taking items |
 //!
-//! Only the thread "apply" and [`status`] wait for one of the first two. All others try: if the lock is taken, its holder
-//! looks for new work after it has released the lock.
+//! Only the thread "apply" and [`status`] block on one of the first two locks. All other threads use `try_lock` and leave if it fails, since the holder checks for new work after it has released the lock.
 //!
 //! # What a host must do
 //!
-//! Stop the member after a failed write: if a [`raft::Persist`] is not durable, no later one may be. And pass another
-//! [`raft::Config::seed`] at every start.
+//! A host must stop the member after a failed write: if a [`raft::Persist`] is not durable, no later one may be. It must also pass another [`raft::Config::seed`] at every start.
 
 mod apply_queue;
 mod apply_worker;
@@ -113,7 +110,7 @@ mod waiter;
 
 pub use apply_queue::{ApplyQueue, apply_waiting, run_apply_thread};
 pub use committed::{commit, commit_snapshot, set_leadership};
-pub use drive::{ask, drive, status};
+pub use drive::{query_raft, drive, status};
 pub use engine::{Engine, Parts, Settings};
 pub use error::Error;
 pub use flusher::{FlushPolicy, Flusher};
@@ -124,7 +121,7 @@ pub use log_reader::read_log;
 pub use log_writer::{LogJob, LogWriter};
 pub use mailbox::{Mail, Mailbox};
 pub use node::Node;
-pub use proposal::{Answer, Applying, MAX_SHARDS, RequestId, internal_caller, internal_proposal};
+pub use proposal::{ProposalResult, Applying, MAX_SHARDS, RequestId, internal_caller, internal_proposal};
 pub use queue::Queue;
 pub use raft_status::{Leadership, RaftStatus};
 pub use shard::Shard;

@@ -1,6 +1,6 @@
-//! Reads entries from the log on disk, for members that need ones which are no longer in memory.
+//! Reads entries from the WAL for followers that need entries which are no longer in memory.
 //!
-//! It has a thread of its own, so that a slow follower delays nobody else.
+//! The reads have a thread of their own, so that a slow follower delays no other work.
 
 use raft::LogRead;
 use wal::{LogReader, WalError};
@@ -8,7 +8,7 @@ use wal::{LogReader, WalError};
 use crate::drive::drive;
 use crate::host::Host;
 
-/// Does one of the reads that raft asks for.
+/// Performs a read that Raft has requested, and passes the entries to Raft.
 ///
 /// # Errors
 /// The log is damaged: the member must stop.

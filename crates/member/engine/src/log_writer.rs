@@ -1,7 +1,6 @@
-//! Writes the log.
+//! Writes Raft's entries and hard state to the WAL.
 //!
-//! It takes all writes that wait, appends them, and syncs once: group commit. There is no deliberate delay, since the
-//! next batch gathers while a sync runs. A write or sync that fails ends the member: nothing is acknowledged after it.
+//! The writer takes all waiting writes, appends them, and syncs once: group commit. There is no deliberate delay, since the next batch gathers while a sync runs. A write or sync that fails stops the member, so nothing is acknowledged after it.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -15,7 +14,7 @@ use crate::host::{Host, Pause, Synced};
 /// A job for [`LogWriter`].
 #[derive(Debug)]
 pub enum LogJob {
-    /// Write this part of the log, sync it, and tell raft.
+    /// Write this part of the log, sync it, and report that to Raft.
     Persist(Persist),
     /// The store has everything up to `meta.index` on disk: write a snapshot record, and drop the segments that have
     /// only entries up to `release_to`.
@@ -24,13 +23,12 @@ pub enum LogJob {
         meta: SnapshotMeta,
         /// Followers may still need the entries after this one.
         release_to: Index,
-        /// An active follower does need the entries after this one. They are kept unless they are larger than the
-        /// store: then another snapshot costs less.
+        /// An active follower is known to need the entries after this index. They are kept unless they are larger than the database, in which case a snapshot costs less.
         needed_after: Option<Index>,
     },
 }
 
-/// What a batch of jobs adds up to.
+/// The combined effects of a batch of jobs.
 #[derive(Default)]
 struct Batch {
     last: Option<PersistId>,
@@ -40,7 +38,7 @@ struct Batch {
     installs: bool,
 }
 
-/// The log's writer, which one thread has.
+/// The writer of the WAL, owned by one thread.
 pub struct LogWriter {
     wal: Wal,
     /// The index of the last snapshot of another member that has replaced the log.
@@ -56,7 +54,7 @@ impl LogWriter {
     /// Runs the thread until the queue is closed.
     ///
     /// # Errors
-    /// Nothing may be acknowledged any more.
+    /// A write or sync has failed. The member must stop without acknowledging anything more.
     pub fn run<H: Host>(mut self, host: &H) -> Result<(), WalError> {
         let mut jobs = Vec::new();
         while host.engine().log_queue.take(&mut jobs) {
@@ -74,7 +72,7 @@ impl LogWriter {
         self.wal.sync()
     }
 
-    /// Does these jobs, empties their list, and tells raft what is durable.
+    /// Performs the jobs, empties `jobs`, and reports to Raft what is durable.
     ///
     /// # Errors
     /// As [`LogWriter::run`].
@@ -114,15 +112,14 @@ impl LogWriter {
         if let Some(index) = release_to {
             host.discard(self.wal.release_to(index)?);
         }
-        // Nobody waits now, so this is the time to create the next segment, which a batch would otherwise wait for.
+        // No request waits now, so this is the time to create the next segment, which a batch would otherwise wait for.
         self.wal.prepare()?;
         host.engine().is_log_too_large.store(self.excess(host).is_some(), Ordering::Relaxed);
         host.log_is_busy(false);
         Ok(())
     }
 
-    /// The entries that the WAL has beyond its limit, whatever their number: a quarter of the quota, or the size of the
-    /// stored data if that is more. A follower that needs them gets a snapshot, which is smaller.
+    /// If the WAL exceeds its size limit, the index up to which entries must be dropped, even if followers need them. The limit is a quarter of the quota, or the size of the stored data if that is more. Such a follower gets a snapshot, which is smaller.
     fn excess<H: Host>(&self, host: &H) -> Option<Index> {
         let engine = host.engine();
         let quota = engine.shared.quota.limit().unwrap_or(apply::quota::DEFAULT_BYTES);

@@ -1,9 +1,6 @@
-//! Requests that were on their way to a leader when it was lost.
+//! Fails the requests that were on their way to a leader when that leader was lost.
 //!
-//! They may be in its log or in none. Once the first entry of the next leader's term is applied here, all that is left of
-//! the old log is applied and answered. An old leader that is still alive may then pass on what it has received; one that
-//! is gone cannot. After that, a request without an answer was lost, as far as anybody can tell: its client learns that
-//! the outcome is unknown, and does not wait for the time limit of requests. It is never proposed again.
+//! Such a request may be in the old leader's log, or in no log. Once this member has applied the first entry of the next term, every surviving entry of the old log is applied and has its result. An old leader that is still connected may yet forward the proposals that it has received, so it gets one more election timeout. After that, a request without a result was most likely lost. Its client learns that the outcome is unknown, without waiting for the request timeout. The request is never proposed again.
 
 use std::time::Duration;
 
@@ -22,7 +19,7 @@ pub(crate) struct LostLeader {
     replaced: Option<u64>,
 }
 
-/// Notes the loss of a leader, or of its term.
+/// Records the loss if the previous leader is gone, or its term has ended.
 pub(crate) fn follow<H: Host>(host: &H, before: Leadership, now: Leadership) {
     if before.leader != 0 && (before.leader, before.term) != (now.leader, now.term) {
         let lost = LostLeader { id: before.leader, at: host.now(), replaced: None };
@@ -30,7 +27,7 @@ pub(crate) fn follow<H: Host>(host: &H, before: Leadership, now: Leadership) {
     }
 }
 
-/// The first entry of a term is applied, and all answers up to there are posted.
+/// Starts the countdown, once the first entry of the current term is applied and all results up to there are posted.
 pub(crate) fn term_begun(engine: &Engine, term: Term) {
     if let Some(lost) = &mut *engine.lost_leader.lock()
         && engine.status.term() == term.0
@@ -39,7 +36,7 @@ pub(crate) fn term_begun(engine: &Engine, term: Term) {
     }
 }
 
-/// Tells the shards which requests are lost, if it is time.
+/// Counts a tick, and notifies the shards of the lost requests once the old leader can no longer forward them.
 pub(crate) fn tick<H: Host>(host: &H) {
     let engine = host.engine();
     let mut lost = engine.lost_leader.lock();

@@ -1,7 +1,6 @@
-//! The queue from the member's other threads to a shard: answers, confirmed reads and events.
+//! The queue from the member's other threads to a shard: results of proposals, confirmed reads and watch events.
 //!
-//! Whole batches are posted, and only the first post after the shard has emptied the mailbox wakes it: under load one
-//! wake-up brings hundreds of answers. Events that none of its watchers wants wait for the next wake-up.
+//! Whole batches are posted, and only the first post after the shard has emptied the mailbox wakes it: under load one wake-up delivers hundreds of results. Events that match none of the shard's watchers wait for the next wake-up. The shard passes events to its *hub*, which has its watchers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,22 +11,21 @@ use parking_lot::Mutex;
 use watch::{Batch, Hub, Interest};
 
 use crate::error::Error;
-use crate::proposal::{Answer, RequestId};
+use crate::proposal::{ProposalResult, RequestId};
 
 /// The size of an event without its record.
 const EVENT_OVERHEAD: usize = 128;
 
-/// The most that one long deletion counts. The write buffer holds its keys anyway, and without it each stream would have to
-/// read them from history.
+/// The largest weight of one deletion of many keys. The write buffer holds those keys anyway, and if the mailbox dropped the deletion, each stream would have to read them from history.
 const DELETIONS_WEIGHT: usize = 1 << 20;
 
-/// The bytes that events count while they wait in a mailbox.
+/// The bytes that these events count toward the limit of a mailbox.
 pub(crate) fn weight(events: &mvcc::Events) -> usize {
     let listed = events.listed().iter().map(|event| event.record.len() + EVENT_OVERHEAD);
     listed.chain(events.packed().map(|deletions| deletions.bytes().min(DELETIONS_WEIGHT))).sum()
 }
 
-/// So many batches wake a shard even if it wants none of them.
+/// This many waiting batches wake a shard even if its watchers match none of them.
 const MAX_UNWANTED_BATCHES: usize = 256;
 
 /// The queue between the member's threads and one shard.
@@ -46,15 +44,15 @@ struct Inner {
     waker: Option<Waker>,
     /// What the shard's watch streams wait for. Without streams it gets no events.
     watched: Option<Arc<Interest>>,
-    /// The revision of the last events that were not posted for that reason.
-    untold: Option<i64>,
+    /// The revision of the last events that were not posted because the shard had no streams.
+    unposted_revision: Option<i64>,
 }
 
 /// The contents of a mailbox.
 #[derive(Default)]
 pub struct Mail {
     /// Outcomes of proposals.
-    pub answers: Vec<(RequestId, Answer)>,
+    pub results: Vec<(RequestId, ProposalResult)>,
     /// Results of read rounds.
     pub reads: Vec<(u64, Result<(), Error>)>,
     /// Batches of events in revision order.
@@ -63,10 +61,9 @@ pub struct Mail {
     pub(crate) waiting_bytes: usize,
     /// Set if batches were dropped: the shard has to read all events up to this revision from history.
     pub(crate) skipped_to: Option<i64>,
-    /// There is another leader: requests that waited for one go on, and reads that the one before was asked for are
-    /// repeated.
+    /// The leader has changed: requests that waited for a leader are proposed, and read rounds that went to the previous leader are repeated.
     pub(crate) leader: bool,
-    /// Requests that went to a leader before this time and have no answer are lost.
+    /// Requests that went to a leader before this time and have no result are lost.
     pub(crate) lost_before: Option<Duration>,
     /// The member is stopping: streams end.
     pub(crate) stopping: bool,
@@ -83,7 +80,7 @@ impl Mail {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.answers.is_empty()
+        self.results.is_empty()
             && self.reads.is_empty()
             && self.events.is_empty()
             && self.skipped_to.is_none()
@@ -134,7 +131,7 @@ impl Mailbox {
         let waker = {
             let inner = &mut *self.inner.lock();
             let Some(interest) = &inner.watched else {
-                inner.untold = Some(revision);
+                inner.unposted_revision = Some(revision);
                 return;
             };
             let is_wanted = put(&mut inner.mail, interest);
@@ -145,11 +142,10 @@ impl Mailbox {
         }
     }
 
-    /// Notes whether the hub has streams. It skips the time without them at once, so that the first watcher gets its events as they
-    /// are published, and not in batches from history.
+    /// Records whether the hub has streams. When the first stream opens, the hub skips the revisions that were not posted, so that the first watcher gets its events as they are published, and not in batches from history.
     pub(crate) fn set_watched(&self, hub: &mut Hub, has_streams: bool) {
         let inner = &mut *self.inner.lock();
-        if let Some(revision) = inner.untold.take_if(|_| has_streams) {
+        if let Some(revision) = inner.unposted_revision.take_if(|_| has_streams) {
             inner.mail.events.clear();
             (inner.mail.skipped_to, inner.mail.waiting_bytes) = (None, 0);
             hub.skip_to(revision);
@@ -169,9 +165,9 @@ impl Mailbox {
     }
 
     /// Posts the outcomes of a run of entries.
-    pub(crate) fn post_answers(&self, answers: &mut Vec<(RequestId, Answer)>) {
-        if !answers.is_empty() {
-            self.post(|mail| mail.answers.append(answers));
+    pub(crate) fn post_results(&self, results: &mut Vec<(RequestId, ProposalResult)>) {
+        if !results.is_empty() {
+            self.post(|mail| mail.results.append(results));
         }
     }
 
@@ -180,7 +176,7 @@ impl Mailbox {
         self.post(|mail| mail.reads.push((id, result)));
     }
 
-    /// Posts a batch of events with so many bytes. If too much waits, the shard gets only their revision.
+    /// Posts a batch of events whose weight is `bytes`. If the mailbox is full, the shard gets only their revision.
     pub(crate) fn post_events(&self, batch: &Arc<Batch>, bytes: usize) {
         self.post_watched(batch.last, |mail, interest| {
             mail.waiting_bytes += bytes;
@@ -210,17 +206,17 @@ impl Mailbox {
         });
     }
 
-    /// Tells the shard that there is another leader.
+    /// Notifies the shard that the leader has changed.
     pub(crate) fn post_leader(&self) {
         self.post(|mail| mail.leader = true);
     }
 
-    /// Tells the shard that requests which went to a leader before this time have no other answer than those posted.
+    /// Notifies the shard that requests which went to a leader before this time will get no result beyond those already posted.
     pub(crate) fn post_lost(&self, before: Duration) {
         self.post(|mail| mail.lost_before = Some(before));
     }
 
-    /// Tells the shard that the member is stopping.
+    /// Notifies the shard that the member is stopping.
     pub fn post_stop(&self) {
         self.post(|mail| mail.stopping = true);
     }
@@ -294,7 +290,7 @@ mod tests {
         assert!(mailbox.take(&mut mail, &waker));
         mail.reads.clear();
         assert!(!mailbox.take(&mut mail, &waker));
-        mailbox.post_answers(&mut Vec::new());
+        mailbox.post_results(&mut Vec::new());
         assert_eq!(woken.0.load(Ordering::SeqCst), 1, "no answers are no mail");
         mailbox.post_stop();
         assert_eq!(woken.0.load(Ordering::SeqCst), 2);

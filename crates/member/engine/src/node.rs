@@ -1,4 +1,4 @@
-//! The owner of [`Raft`]: it tells raft what has happened, and takes from it what is to be done.
+//! The owner of [`Raft`]: it passes the inputs to Raft, and returns the work that Raft requests.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,18 +21,20 @@ pub struct Node {
     pub(crate) election_ticks: u64,
     /// Ticks since the start.
     now: u64,
-    /// Oldest first.
+    /// The writes that wait for their sync, oldest first.
     unsynced: VecDeque<UnsyncedWrite>,
     /// The last hard state that was given to the disk, by this process or an earlier one.
     written: HardState,
     /// The last committed change of the configuration whose commit index is not yet given to the disk.
-    configured: Option<Index>,
+    unwritten_change: Option<Index>,
     applied: Index,
     /// The last index that was returned to be applied or installed.
-    handed: Index,
-    /// The last index and the bytes of each batch that was returned to be applied and is not, their sum, and its limit.
+    last_returned: Index,
+    /// The last index and the bytes of each batch that was returned to be applied, and is not applied yet.
     backlog: VecDeque<(Index, usize)>,
+    /// The sum of the bytes in `backlog`.
     backlog_bytes: usize,
+    /// The limit of `backlog_bytes`: see [`Node::limit_backlog`].
     max_backlog: Option<usize>,
     /// The last acknowledgement of entries, while the backlog delays it.
     pub(crate) withheld: Option<Message>,
@@ -82,8 +84,8 @@ impl Node {
     pub fn new(config: Config, restored: Restored) -> Result<Node, Error> {
         let (id, election_ticks, applied) = (config.id, config.election_ticks, restored.applied);
         let committed = restored.hard_state.commit.max(applied);
-        let is_known = |entry: &&Entry| entry.is_conf_change() && entry.index <= committed;
-        let starts_at = restored.entries.iter().rfind(is_known).map_or(applied, |entry| entry.index);
+        let is_committed = |entry: &&Entry| entry.is_conf_change() && entry.index <= committed;
+        let starts_at = restored.entries.iter().rfind(is_committed).map_or(applied, |entry| entry.index);
         Ok(Node {
             id,
             written: restored.hard_state,
@@ -91,9 +93,9 @@ impl Node {
             election_ticks,
             now: 0,
             unsynced: VecDeque::new(),
-            configured: None,
+            unwritten_change: None,
             applied,
-            handed: applied,
+            last_returned: applied,
             backlog: VecDeque::new(),
             backlog_bytes: 0,
             max_backlog: None,
@@ -109,10 +111,9 @@ impl Node {
         })
     }
 
-    /// Takes no entries from other members while so many bytes of committed ones wait to be applied. Otherwise a member that
-    /// applies more slowly than the others would keep ever more of the log in memory. At most [`raft::Limits::applying_bytes`].
+    /// Makes the node drop entries from other members while `bytes` of committed entries wait to be applied. Otherwise a member that applies more slowly than the others would keep ever more of the log in memory. `bytes` must not exceed [`raft::Limits::applying_bytes`].
     ///
-    /// From half of that on, acknowledgements wait. A leader whose window is the other half then sends nothing in vain.
+    /// From half of `bytes` on, acknowledgements are withheld. A leader whose window is the other half then sends nothing that would be dropped.
     pub fn limit_backlog(&mut self, bytes: usize) {
         self.max_backlog = Some(bytes);
     }
@@ -142,7 +143,7 @@ impl Node {
         self.raft.compare_logs(history);
     }
 
-    /// Raft, to be asked.
+    /// Raft, for queries.
     pub fn raft(&self) -> &Raft {
         &self.raft
     }
@@ -150,7 +151,7 @@ impl Node {
     fn stall(&self) -> Stall {
         let wal = self.unsynced.front().map_or(0, |write| self.now - write.since);
         let waits = Waits { wal, apply: self.apply_stall, ..self.waits };
-        waits.judge(self.election_ticks, self.raft.leader() == Some(self.id), self.votes_alone())
+        waits.consequences(self.election_ticks, self.raft.leader() == Some(self.id), self.votes_alone())
     }
 
     /// True if this member is the only voter.
@@ -159,16 +160,15 @@ impl Node {
         conf_state.voters == [self.id] && !conf_state.is_joint()
     }
 
-    /// Tells raft all of this, at the time `now` of a monotonic clock. [`Node::ready`] follows.
+    /// Passes the inputs to Raft, at the time `now` of a monotonic clock. Call [`Node::ready`] afterwards.
     ///
-    /// News of a pause comes first, and messages come before ticks: a message that waited during a pause counts before
-    /// an election timeout ends. A transfer comes after the proposals, since a leader accepts none during one.
-    pub fn tell(&mut self, inputs: Inputs, now: Duration) {
+    /// The report of a stall comes first, and messages come before ticks: a message that waited during a stall counts before an election timeout ends. A transfer comes after the proposals, since a leader accepts none during one.
+    pub fn feed(&mut self, inputs: Inputs, now: Duration) {
         if inputs.stalled {
             self.raft.stalled();
         }
         for (changes, index) in inputs.applied {
-            // A change that does not fit has no effect, on any member.
+            // An invalid change has no effect on any member, so its error is ignored.
             changes.iter().for_each(|change| _ = self.raft.apply_conf_change(change));
             self.raft.applied(index);
             self.applied = index;
@@ -186,15 +186,15 @@ impl Node {
         }
         for message in inputs.messages {
             match &message.body {
-                // The first append of a new leader can overtake what it has proposed as a follower.
+                // The sender may be the leader by now: its first append can overtake what it proposed as a follower.
                 Body::Propose { entries }
-                    if !self.takes(entries) || self.raft.leader() == Some(message.from) =>
+                    if !self.accepts(entries) || self.raft.leader() == Some(message.from) =>
                 {
                     if let Body::Propose { entries } = message.body {
                         self.hold(entries, now);
                     }
                 }
-                // Like a lost message: the leader sends it again.
+                // The append is dropped like a lost message, and the leader sends it again.
                 Body::Append { entries, .. } if !entries.is_empty() && self.is_backlogged() => {}
                 _ => self.raft.step(message),
             }
@@ -203,7 +203,7 @@ impl Node {
         (0..inputs.ticks).for_each(|_| self.tick());
         self.propose_held(now);
         if !inputs.relayed.is_empty() {
-            match self.takes(&inputs.relayed) {
+            match self.accepts(&inputs.relayed) {
                 true => self.raft.propose(inputs.relayed.into_iter().map(unawaited).collect()),
                 false => self.hold(inputs.relayed, now),
             }
@@ -223,24 +223,23 @@ impl Node {
 
     fn tick(&mut self) {
         self.now += 1;
-        self.apply_stall += u64::from(self.applied < self.handed);
+        self.apply_stall += u64::from(self.applied < self.last_returned);
         self.raft.tick();
-        // A leader whose disk does not answer delays the whole cluster, unless all disks are as slow.
+        // A leader whose disk does not respond delays the whole cluster, unless all disks are as slow.
         if self.stall().wal_hangs {
             self.raft.hand_over();
         }
     }
 
     /// True if all of these proposals would enter a log now. There is one configuration change at a time.
-    fn takes(&self, entries: &[Entry]) -> bool {
+    fn accepts(&self, entries: &[Entry]) -> bool {
         let changes = entries.iter().filter(|entry| entry.is_conf_change()).count();
         self.raft.takes_proposals()
             && !self.is_backlogged()
             && (changes == 0 || changes == 1 && self.raft.takes_conf_changes())
     }
 
-    /// Holds proposals of another member. Raft would drop them, and their clients would wait in vain. A late message does
-    /// no harm.
+    /// Holds proposals of another member until a leader accepts them. Raft would drop them, and their clients would wait in vain. Holding is safe, since it looks like a delayed message.
     fn hold(&mut self, entries: Vec<Entry>, now: Duration) {
         let most = MAX_HELD_BYTES.max(self.max_backlog.unwrap_or(0));
         for entry in entries {
@@ -258,11 +257,11 @@ impl Node {
         }
     }
 
-    /// Proposes what is held as soon as that is accepted, in this member's name: its sender may lead by now.
+    /// Proposes the held entries that a leader now accepts, and drops those that have timed out. They are proposed in this member's name, since their sender may be the leader by now.
     fn propose_held(&mut self, now: Duration) {
         for (entry, since) in std::mem::take(&mut self.held) {
             let is_late = now.saturating_sub(since) > self.request_timeout;
-            if !is_late && !self.takes(std::slice::from_ref(&entry)) {
+            if !is_late && !self.accepts(std::slice::from_ref(&entry)) {
                 self.held.push((entry, since));
                 continue;
             }
@@ -286,12 +285,11 @@ impl Node {
             self.withheld = ready.messages.extract_if(.., acknowledges).last().or(self.withheld.take());
         }
         let change = ready.committed.iter().rfind(|entry| entry.is_conf_change());
-        self.configured = change.map(|entry| entry.index).or(self.configured);
+        self.unwritten_change = change.map(|entry| entry.index).or(self.unwritten_change);
         if let Some(persist) = &mut ready.persist {
-            // Raft takes the commit index for a hint, which may be lost with the power. But members that start without
-            // the last change need a quorum of the configuration before it, which may be gone for good.
+            // Raft treats the commit index as a hint, which a power cut may lose. But members that restart without the last change need a quorum of the configuration before it, which may be gone for good.
             let commit = persist.hard_state.map_or(Index(0), |hard_state| hard_state.commit);
-            persist.must_sync |= self.configured.take_if(|index| *index <= commit).is_some();
+            persist.must_sync |= self.unwritten_change.take_if(|index| *index <= commit).is_some();
             if persist.must_sync {
                 let first_entry = persist.entries.first().map(|entry| entry.index);
                 self.unsynced.push_back(UnsyncedWrite { id: persist.id, since: self.now, first_entry });
@@ -320,20 +318,15 @@ impl Node {
         ready.committed = self.confirm(ready.committed);
         assert!(ready.install.is_none() || self.unconfirmed.is_none(), "only followers install snapshots");
         let installed = ready.install.as_ref().map(|snapshot| snapshot.meta.index);
-        self.handed = ready.committed.last().map(|entry| entry.index).or(installed).unwrap_or(self.handed);
+        self.last_returned = ready.committed.last().map(|entry| entry.index).or(installed).unwrap_or(self.last_returned);
         Some(ready)
     }
 
-    /// Returns the entries that may be applied now. A leader applies a change of the members, and so answers its caller,
-    /// only when a majority has on its disk that the change is committed.
+    /// Returns the entries that may be applied now. A leader applies a membership change, and so responds to its caller, only when a majority has durably recorded that the change is committed.
     ///
-    /// Else the leader could be lost for good while nobody else knew of the commit. The others would go on with the
-    /// members before the change, and might need the vote of the lost one for ever.
+    /// Otherwise the leader could be lost for good while no other member knew of the commit. The others would continue with the members before the change, and might need the lost leader's vote forever.
     ///
-    /// An empty entry that is appended after the commit proves it, once it is committed as well: it travels with the
-    /// leader's commit index, and every member, of etcd too, writes and syncs both together. The members before the change
-    /// decide about both entries, so a new member that does not run yet holds up nothing. A removed one may stop before
-    /// it answers, so an election timeout ends the wait.
+    /// The proof is an empty entry that is appended after the commit, and is then committed itself. That entry travels with the leader's commit index, and every member, including etcd, writes and syncs both together. The members before the change commit both entries, so a new member that does not run yet delays nothing. A removed member may stop before it responds, so the wait lasts at most an election timeout.
     fn confirm(&mut self, mut committed: Vec<Entry>) -> Vec<Entry> {
         let leads = self.raft.leader() == Some(self.id);
         let Some(Unconfirmed { entries, proof, since }) = &mut self.unconfirmed else {
@@ -348,8 +341,8 @@ impl Node {
             return committed;
         };
         entries.append(&mut committed);
-        let is_known = self.raft.hard_state().commit >= *proof || self.now - *since >= self.election_ticks;
-        if leads && !is_known {
+        let is_wait_over = self.raft.hard_state().commit >= *proof || self.now - *since >= self.election_ticks;
+        if leads && !is_wait_over {
             return Vec::new();
         }
         self.unconfirmed.take().map(|unconfirmed| unconfirmed.entries).unwrap_or_default()

@@ -1,4 +1,4 @@
-//! The ids and answers of proposals.
+//! The IDs and results of proposals.
 
 use std::time::Duration;
 
@@ -13,13 +13,11 @@ use crate::error::Error;
 /// The most shards that a member can have: the id of a request has its shard in 8 bits, and the last number means none.
 pub const MAX_SHARDS: usize = 255;
 
-/// Identifies a proposal in the cluster: the low 16 bits of the proposer's member id (etcd's ids begin with them too),
-/// 40 bits that start at random and count up, and the shard that waits for the answer in the low 8 bits. The random
-/// start keeps an entry that an earlier process left in the log from being taken for a new request.
+/// Identifies a proposal in the cluster. From high to low, it has the low 16 bits of the proposer's member ID (etcd's IDs begin with them too), a counter of 40 bits that starts at random, and 8 bits for the shard that waits for the result. The random start keeps an entry that an earlier process left in the log from being mistaken for a new request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
-/// The bits of a count that go up.
+/// The mask of the counter. A *count* is a request ID without its shard: the member's 16 bits and the counter.
 const COUNT: u64 = (1 << 40) - 1;
 
 impl RequestId {
@@ -47,39 +45,38 @@ impl RequestId {
         (self.0 >> 8).wrapping_sub(earlier.0 >> 8) & COUNT
     }
 
-    /// The shard that proposed it.
+    /// The shard that proposed the request.
     pub fn shard(self) -> usize {
         (self.0 & 0xff) as usize
     }
 
-    /// True if this member may have proposed it. Others may have the same 16 bits, but then no client waits here.
+    /// True if this member may have proposed the request. Another member may have the same 16 bits, but then no client waits here for that ID.
     pub fn may_be_of(self, member: u64) -> bool {
         self.0 >> 48 == member & 0xffff
     }
 }
 
-/// The answer to a proposal.
+/// The result of a proposal.
 #[derive(Debug)]
-pub enum Answer {
-    /// It was applied, with the same outcome on every member. The times are known if it was applied here.
+pub enum ProposalResult {
+    /// The proposal was applied, with the same outcome on every member. The times are known if it was applied here.
     Applied(Result<Reply, Rejection>, Option<Applying>),
-    /// It is in no log, or this member does not know.
+    /// The proposal is in no log, or its outcome is unknown to this member.
     Failed(Error),
-    /// It is in no log, since no leader accepted it: it may be proposed again.
+    /// No leader accepted the proposal. It is in no log, and may be proposed again.
     Postponed,
 }
 
 /// When an entry was applied here.
 #[derive(Clone, Copy, Debug)]
 pub struct Applying {
-    /// The begin, as the time since the process started.
+    /// When applying began, as the time since the process started.
     pub began: Duration,
-    /// How long it took.
+    /// How long applying lasted.
     pub took: Duration,
 }
 
-/// Encodes a request of the member itself, which nobody waits for. `only_in` binds it to a term, and `caller` is the
-/// user it counts for.
+/// Encodes a request of the member itself, for which no client waits. `only_in` binds it to a term, and `caller` is the user whose permissions apply.
 pub fn internal_proposal(command: &impl Command, only_in: Option<Term>, caller: Caller) -> Proposal {
     let header = RequestHeader { id: 0, username: caller.user, auth_revision: caller.revision };
     let data = raft_request::encode_as(&header, command);
@@ -88,7 +85,7 @@ pub fn internal_proposal(command: &impl Command, only_in: Option<Term>, caller: 
     Proposal { id: u64::MAX, kind: EntryKind::Normal, data, only_in }
 }
 
-/// The user that the member's own requests count for.
+/// The user of the member's own requests: root if authentication is enabled.
 pub fn internal_caller(auth: &Auth) -> Caller {
     if auth.is_enabled() {
         Caller { user: auth::ROOT_USER.to_owned(), revision: auth.revision() }

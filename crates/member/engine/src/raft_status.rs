@@ -17,8 +17,7 @@ pub struct Leadership {
     pub leads: bool,
 }
 
-/// Raft's term, leader and indexes, as last published by the threads that run raft and apply. Each number is exact, but
-/// two of them may be from different moments.
+/// Raft's term, leader and indexes, as last published by the threads that run Raft and apply entries. Each number is exact, but two of them may be from different times.
 #[derive(Default)]
 pub struct RaftStatus {
     term: AtomicU64,
@@ -69,12 +68,12 @@ impl RaftStatus {
         self.leader_changes.load(Ordering::Relaxed)
     }
 
-    /// Proposals that are not answered.
+    /// The number of proposals that wait for their result.
     pub fn pending(&self) -> u64 {
         self.pending.load(Ordering::Relaxed)
     }
 
-    /// The waits at the last tick, with the present one for applying.
+    /// The waits at the last tick, except that the wait for applying is up to date.
     pub fn waits(&self) -> Waits {
         Waits { apply: self.apply_stall.load(Ordering::Relaxed), ..*self.waits.lock() }
     }

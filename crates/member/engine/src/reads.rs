@@ -1,7 +1,6 @@
 //! The linearizable reads of one shard, and the rounds that they share.
 //!
-//! Any round that starts after a read arrived may confirm it, however late its result is. So rounds overlap, and none is
-//! ever given up: one that has failed or seems lost is only followed by another.
+//! A round is one ReadIndex request. Any round that starts after a read arrived may confirm that read, however late its result is. So rounds may overlap, and no round is ever canceled: if one has failed or seems lost, another is started in addition.
 
 use std::time::Duration;
 
@@ -19,16 +18,16 @@ const MAX_DEFERRAL: Duration = Duration::from_millis(2);
 /// The shortest time between two overlapping rounds. Nearby members respond sooner, and so serve one large round at a time.
 const MIN_GAP: Duration = Duration::from_millis(4);
 
-/// About so many rounds overlap at most: the gap is at least this fraction of the time that the oldest read has waited.
+/// Limits the overlapping rounds to about this number: the gap between two rounds is at least the oldest read's wait divided by it.
 const OVERLAP: u32 = 16;
 
 /// The reads that wait. `R` is the reader; times are of a monotonic clock.
 pub(crate) struct Reads<R> {
-    /// In the order of their arrival.
+    /// The waiting reads, in the order of their arrival.
     waiting: Vec<Read<R>>,
     /// The number of the last round.
     last: u64,
-    /// When it began, while its result is expected.
+    /// When the last round began, while its result is outstanding.
     asked: Option<Duration>,
     /// Set after a round that failed: the next one does not start at once.
     pause: bool,
@@ -38,7 +37,7 @@ pub(crate) struct Reads<R> {
 
 struct Read<R> {
     since: Duration,
-    /// The first round that starts after it.
+    /// The first round that starts after this read has arrived.
     round: u64,
     reader: R,
 }
@@ -76,9 +75,7 @@ impl<R: Waiter<Result<(), Error>>> Reads<R> {
         self.waiting.partition_point(|read| read.round <= round)
     }
 
-    /// True if the round should begin when the thread's other tasks have run: more reads have joined it since the last
-    /// call, so more may follow. A round that other members confirm costs as much as several reads. A single read is
-    /// never delayed.
+    /// True if the round should wait until the thread's other tasks have run: more reads have joined since the last call, so more may follow. Batching pays, since a round that other members confirm costs as much as several reads. A single read is never delayed.
     pub(crate) fn defers_round(&mut self, now: Duration) -> bool {
         let waiting = self.waiting.len() - self.covered_by(self.last);
         let (since, before) = self.deferring.unwrap_or((now, 1));
@@ -94,7 +91,7 @@ impl<R: Waiter<Result<(), Error>>> Reads<R> {
         ReadId(self.last << 8 | shard as u64)
     }
 
-    /// Takes the result of a round.
+    /// Handles the result of a round.
     pub(crate) fn finish(&mut self, id: ReadId, result: Result<(), Error>) {
         let round = id.0 >> 8;
         assert!(round <= self.last, "round {round} has ended, but {} is the last one that began", self.last);
@@ -119,8 +116,7 @@ impl<R: Waiter<Result<(), Error>>> Reads<R> {
 
     /// Ends reads that have waited longer than `limit`. `changed` is the time of the last change of leader.
     ///
-    /// etcd answers a read with `leader changed` at each change, so that its client repeats it. Here the member repeats
-    /// it, with the same guarantees, and returns that error only if there is no result in time.
+    /// etcd fails a read with `leader changed` at each change, so that its client retries. Here the member retries, with the same guarantees, and returns that error only if there is no result in time.
     pub(crate) fn expire(&mut self, now: Duration, limit: Duration, changed: Option<Duration>) {
         let late = self.waiting.partition_point(|read| now.saturating_sub(read.since) > limit);
         for Read { since, reader, .. } in self.waiting.drain(..late) {

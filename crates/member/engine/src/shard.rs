@@ -1,8 +1,6 @@
-//! One runtime thread's part of the pipeline.
+//! A shard: the part of the pipeline that runs on one thread of client connections.
 //!
-//! A connection stays on one thread, and so do the state of its requests, their read round and its watchers, without
-//! any lock. One task per shard, the dispatcher, exchanges batches of requests and answers with the member's other
-//! threads.
+//! A connection stays on one thread, and so do the state of its requests, their read round and its watchers, without any lock. One task per shard, the *dispatcher*, exchanges batches of requests and results with the member's other threads. The *hub* has the shard's watchers.
 
 // The table of waiters is used for every request. Its hasher has no random seed, so its order is the same in every run.
 #![allow(clippy::disallowed_types)]
@@ -20,28 +18,28 @@ use crate::error::Error;
 use crate::history_turns::HistoryTurns;
 use crate::host::Host;
 use crate::mailbox::Mail;
-use crate::proposal::{Answer, RequestId};
+use crate::proposal::{ProposalResult, RequestId};
 use crate::reads::{REPEAT_AFTER, Reads};
 use crate::waiter::Waiter;
 
-/// How often the dispatcher looks for more mail before the thread's other tasks run.
+/// How often the dispatcher checks its mailbox in a row before the thread's other tasks run.
 const MAX_RUNS: usize = 16;
 
 /// The bytes of requests that may wait for a leader before further ones are refused.
 const MAX_POSTPONED_BYTES: usize = 32 << 20;
 
 /// The time between two searches for requests that have waited too long.
-const LATE_LOOK: Duration = Duration::from_secs(1);
+const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a request may wait whose late result still matters.
+/// The timeout of a request that [ignores the usual one](Waiter::ignores_request_timeout).
 const LONGEST_WAIT: Duration = Duration::from_secs(60 * 60);
 
-/// The same in request timeouts, if it was probably lost. A former leader that resumes may still pass it on.
+/// Replaces [`LONGEST_WAIT`] for a request that was probably lost, as a multiple of the request timeout. The request still waits, since a former leader that resumes may forward it.
 const LOST_WAIT: u32 = 4;
 
 type Table<K, V> = HashMap<K, V, foldhash::fast::FixedState>;
 
-/// The waiting requests of one thread's clients: `A` waits for the answer to a proposal, `R` for a read round.
+/// The waiting requests of one thread's clients: `A` waits for the result of a proposal, `R` for a read round.
 pub struct Shard<A, R> {
     number: usize,
     local: RefCell<Local<A, R>>,
@@ -54,7 +52,7 @@ struct Local<A, R> {
     /// Requests that wait for a leader, and their approximate size.
     postponed: Vec<RequestId>,
     postponed_bytes: usize,
-    /// Requests that were sent before this time were probably lost: their leader was, or a later request is applied.
+    /// Requests that were sent before this time were probably lost: their leader is gone, or a later request is applied.
     lost_before: Duration,
     reads: Reads<R>,
     hub: Hub,
@@ -62,10 +60,12 @@ struct Local<A, R> {
     stream_wakers: Table<StreamId, Waker>,
     history_turns: HistoryTurns,
     dispatcher: Option<Waker>,
+    /// True if the dispatcher was woken for new requests, and has not posted them yet.
     scheduled: bool,
-    /// Inputs of raft are left: this thread has stopped running raft to serve its own clients, and must go on soon.
+    /// True if this thread has stopped running Raft to serve its own clients while inputs were left, and must continue soon.
     unfinished: bool,
     stopping: bool,
+    /// When the shard last searched for requests that have timed out.
     swept: Duration,
     /// The numbers of watchers that the host was last given.
     counts: watch::Counts,
@@ -73,14 +73,14 @@ struct Local<A, R> {
 
 struct Pending<A> {
     since: Duration,
-    /// When it was last given to raft; none while it waits for a leader.
+    /// When the proposal was last given to Raft; `None` while it waits for a leader.
     sent: Option<Duration>,
     /// The proposal, whose bytes the log shares until it is applied.
     proposal: Proposal,
-    answer: A,
+    caller: A,
 }
 
-impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
+impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
     /// Shard `number` of a member. The ids of its requests begin with `first_request` ([`RequestId::first`]).
     pub fn new(number: usize, first_request: u64, hub: Hub, now: Duration) -> Self {
         let local = Local {
@@ -112,7 +112,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         assert!(
             mail.is_empty(),
             "{} responses from the previous poll were not delivered",
-            mail.answers.len()
+            mail.results.len()
         );
         self.local.borrow_mut().dispatcher = Some(waker.clone());
         let mut defers_round = None;
@@ -141,8 +141,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         }
     }
 
-    /// Sends the notifications that follow a progress request. To be called after [`Shard::poll`], and again after the
-    /// time that it returns.
+    /// Sends the bursts of progress notifications that follow a progress request. Call this after [`Shard::poll`], and again after the time that it returns.
     pub fn send_bursts<H: Host>(&self, host: &H) -> Option<Duration> {
         let local = &mut *self.local.borrow_mut();
         let now = local.hub.has_bursts().then(|| host.now())?;
@@ -159,26 +158,26 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
     /// Distributes the mail to the requests and watchers of this thread.
     fn open(&self, mail: &mut Mail, now: impl FnOnce() -> Duration) {
         let local = &mut *self.local.borrow_mut();
-        for (id, answer) in mail.answers.drain(..) {
-            if matches!(answer, Answer::Postponed) {
+        for (id, result) in mail.results.drain(..) {
+            if matches!(result, ProposalResult::Postponed) {
                 local.postpone(id);
             } else if let Some(waiter) = local.waiters.remove(&id) {
                 // No waiter is left if the client has disconnected.
-                if let (Answer::Applied(_, Some(_)), Some(sent)) = (&answer, waiter.sent) {
+                if let (ProposalResult::Applied(_, Some(_)), Some(sent)) = (&result, waiter.sent) {
                     local.lost_before = local.lost_before.max(sent);
                 }
-                waiter.answer.complete(answer);
+                waiter.caller.complete(result);
             }
         }
         if let Some(before) = mail.lost_before.take() {
-            local.tell_lost(before);
+            local.fail_lost(before);
         }
         for (id, result) in mail.reads.drain(..) {
             local.reads.finish(ReadId(id), result);
         }
         mail.publish_to(&mut local.hub);
         if std::mem::take(&mut mail.leader) {
-            local.ask_again(now(), true, Duration::ZERO);
+            local.retry(now(), true, Duration::ZERO);
         }
         local.wake_streams();
         if std::mem::take(&mut mail.stopping) {
@@ -190,8 +189,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         }
     }
 
-    /// Posts the new requests of this thread, if there are any, and runs raft. `defers_round`: whether the read round is
-    /// delayed, once that is known.
+    /// Posts the new requests of this thread and runs Raft. Returns false if there was nothing to do. `defers_round` caches, for one poll, whether the read round is delayed.
     fn flush<H: Host>(&self, host: &H, defers_round: &mut Option<bool>) -> bool {
         {
             let local = &mut *self.local.borrow_mut();
@@ -206,6 +204,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         true
     }
 
+    /// Submits the new proposals to the inbox, with a read round if one is due. Returns false if there was neither.
     fn post<H: Host>(&self, host: &H, local: &mut Local<A, R>, defers_round: &mut Option<bool>) -> bool {
         let engine = host.engine();
         let mut round = None;
@@ -226,14 +225,14 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         if let Err(error) = engine.inbox.submit(&mut local.outbox, round) {
             for proposal in local.outbox.drain(..) {
                 if let Some(waiter) = local.waiters.remove(&RequestId(proposal.id)) {
-                    waiter.answer.complete(Answer::Failed(error));
+                    waiter.caller.complete(ProposalResult::Failed(error));
                 }
             }
         }
         true
     }
 
-    /// True if nobody waits and there are no streams: then [`Shard::sweep`] has nothing to do.
+    /// True if no request waits and there are no streams: then [`Shard::sweep`] has nothing to do.
     pub fn is_idle(&self) -> bool {
         let local = self.local.borrow();
         local.waiters.is_empty() && local.reads.is_empty() && local.counts.streams == 0
@@ -249,31 +248,31 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
             Some(_) => (REPEAT_AFTER, LONGEST_WAIT),
             None => (Duration::MAX, LOST_WAIT * limit),
         };
-        let looks_for_late = now.saturating_sub(local.swept) >= LATE_LOOK;
-        // This precedes the next proposal of the postponed requests, after which their outcome would be unknown.
-        if looks_for_late {
+        let checks_timeouts = now.saturating_sub(local.swept) >= TIMEOUT_CHECK_INTERVAL;
+        // Timeouts come before the retry of postponed requests. Until then they are in no log, so their clients can learn that they had no effect.
+        if checks_timeouts {
             local.swept = now;
-            local.end_late(host, now, limit, longest_wait);
+            local.expire_requests(host, now, limit, longest_wait);
         }
-        local.ask_again(now, false, repeat_after);
+        local.retry(now, false, repeat_after);
         // Progress notifications have the current revision.
         host.engine().mailboxes[self.number].publish_to(&mut local.hub);
         local.hub.tick(now);
         self.count_watchers(host, local);
         local.wake_streams();
-        if looks_for_late {
+        if checks_timeouts {
             local.reads.expire(now, limit, *host.engine().leader_changed.lock());
         }
     }
 
-    /// Proposes an encoded request. `answer` gets the result once it is applied.
+    /// Proposes an encoded request. `caller` gets the result once it is applied.
     ///
     /// # Errors
-    /// That of `encode`.
+    /// Returns the error of `encode`.
     pub fn propose<H: Host>(
         &self,
         host: &H,
-        answer: A,
+        caller: A,
         encode: impl FnOnce(RequestId) -> Result<Proposal, Error>,
     ) -> Result<(), Error> {
         let local = &mut *self.local.borrow_mut();
@@ -283,7 +282,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         host.engine().mailboxes[self.number].expect(id);
         local.outbox.push(proposal.clone());
         let now = host.now();
-        local.waiters.insert(id, Pending { since: now, sent: Some(now), proposal, answer });
+        local.waiters.insert(id, Pending { since: now, sent: Some(now), proposal, caller });
         local.schedule();
         Ok(())
     }
@@ -291,7 +290,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
     /// Joins the next read round of this thread, if the read needs one.
     pub fn read<H: Host>(&self, host: &H, reader: R) {
         let local = &mut *self.local.borrow_mut();
-        // The call then ends while its state is still in the processor's cache.
+        // Completing at once lets the RPC finish while its state is still in the processor's cache.
         if host.engine().status.can_read_locally() {
             return reader.complete(Ok(()));
         }
@@ -303,7 +302,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
     pub fn hub<H: Host, T>(&self, host: &H, f: impl FnOnce(&mut Hub) -> T) -> T {
         let local = &mut *self.local.borrow_mut();
         if local.counts.streams == 0 {
-            // Nobody needed its clock until now.
+            // The hub's clock is not advanced while it has no streams.
             local.hub.tick(host.now());
         }
         let waits_for = |hub: &Hub| (hub.counts().watchers, hub.interest().wants_every_revision());
@@ -318,7 +317,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         result
     }
 
-    /// Tells the host the number of watchers, and the mailbox whether there are any.
+    /// Reports the number of watchers to the host, and to the mailbox whether there are any streams.
     fn count_watchers<H: Host>(&self, host: &H, local: &mut Local<A, R>) {
         let counts = local.hub.counts();
         let before = std::mem::replace(&mut local.counts, counts);
@@ -370,7 +369,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         }
     }
 
-    /// Makes every stream that waits ask for its next frame.
+    /// Wakes every waiting stream, so that it polls for its next frame.
     pub fn wake_all_streams(&self) {
         self.local.borrow_mut().stream_wakers.drain().for_each(|(_, waker)| waker.wake());
     }
@@ -385,7 +384,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
     }
 }
 
-impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Local<A, R> {
+impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Local<A, R> {
     /// Makes the dispatcher run after the tasks that are ready now, so that their requests leave together.
     fn schedule(&mut self) {
         if !self.scheduled {
@@ -403,7 +402,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Local<A, R> {
         waiter.sent = None;
         if self.postponed_bytes > MAX_POSTPONED_BYTES {
             if let Some(waiter) = self.waiters.remove(&id) {
-                waiter.answer.complete(Answer::Failed(Error::TooManyRequests));
+                waiter.caller.complete(ProposalResult::Failed(Error::TooManyRequests));
             }
             return;
         }
@@ -412,10 +411,10 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Local<A, R> {
     }
 
     /// Ends requests that have waited for `limit`, or for `longest_wait` if their late result still matters.
-    fn end_late(&mut self, host: &impl Host, now: Duration, limit: Duration, longest_wait: Duration) {
-        self.waiters.retain(|_, waiter| !waiter.answer.is_cancelled());
+    fn expire_requests(&mut self, host: &impl Host, now: Duration, limit: Duration, longest_wait: Duration) {
+        self.waiters.retain(|_, waiter| !waiter.caller.is_cancelled());
         let late = self.waiters.extract_if(|_, waiter| {
-            let limit = match waiter.answer.ignores_request_timeout() {
+            let limit = match waiter.caller.ignores_request_timeout() {
                 true if waiter.sent.is_some_and(|sent| sent < self.lost_before) => LOST_WAIT * limit,
                 true => longest_wait,
                 false => limit,
@@ -424,30 +423,30 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Local<A, R> {
         });
         for (_, waiter) in late {
             let error = if waiter.sent.is_some() { host.timeout(waiter.since) } else { Error::NotProposed };
-            waiter.answer.complete(Answer::Failed(error));
+            waiter.caller.complete(ProposalResult::Failed(error));
         }
     }
 
     /// Ends requests that went to a leader which was lost later: their outcome is unknown.
-    fn tell_lost(&mut self, before: Duration) {
+    fn fail_lost(&mut self, before: Duration) {
         self.lost_before = self.lost_before.max(before);
         let ended = self.waiters.extract_if(|_, waiter| {
             let is_lost = waiter.sent.is_some_and(|sent| sent < before);
             // Planted: late-write-ignored.
-            if is_lost && waiter.answer.ignores_request_timeout() && !planted::is("late-write-ignored") {
-                waiter.answer.report_lost();
+            if is_lost && waiter.caller.ignores_request_timeout() && !planted::is("late-write-ignored") {
+                waiter.caller.report_lost();
                 return false;
             }
             is_lost
         });
         for (_, waiter) in ended {
-            waiter.answer.complete(Answer::Failed(Error::TimeoutLeaderFail));
+            waiter.caller.complete(ProposalResult::Failed(Error::TimeoutLeaderFail));
         }
     }
 
     /// Proposes postponed requests again, unless their callers have gone. Repeats the read round if it has failed or is as old as
     /// `repeat_after`.
-    fn ask_again(&mut self, now: Duration, leader_changed: bool, repeat_after: Duration) {
+    fn retry(&mut self, now: Duration, leader_changed: bool, repeat_after: Duration) {
         let again = self.reads.repeat(now, repeat_after);
         // Planted: proposed-twice.
         if planted::is("proposed-twice") && leader_changed {
@@ -456,12 +455,12 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Local<A, R> {
         let postponed = !self.postponed.is_empty();
         self.postponed_bytes = 0;
         for id in self.postponed.drain(..) {
-            if let Some(waiter) = self.waiters.get_mut(&id).filter(|waiter| !waiter.answer.is_abandoned()) {
+            if let Some(waiter) = self.waiters.get_mut(&id).filter(|waiter| !waiter.caller.is_abandoned()) {
                 assert!(waiter.sent.is_none(), "{id:?} is proposed again, although it may be in a log");
                 waiter.sent = Some(now);
                 self.outbox.push(waiter.proposal.clone());
             } else if let Some(waiter) = self.waiters.remove(&id) {
-                waiter.answer.complete(Answer::Failed(Error::NoLeader));
+                waiter.caller.complete(ProposalResult::Failed(Error::NoLeader));
             }
         }
         if again || postponed {

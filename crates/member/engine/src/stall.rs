@@ -1,33 +1,31 @@
-//! What a member does when it waits for a disk or a thread. All limits are in [`Waits::judge`].
+//! Maps the time that a member has waited for a disk or a thread to the member's reactions. All thresholds are applied in [`Waits::consequences`].
 
-/// Election timeouts after which a blocked leader offers its place to the others. These decline after one, so the leadership moves
-/// only to a member that is not blocked.
+/// Election timeouts after which a blocked leader offers the leadership to the others. Blocked followers decline after one timeout, so the leadership moves only to a member that is not blocked.
 const LEADER_STALL: u64 = 3;
 
 /// Election timeouts after which a disk counts as hanging. Requests time out at about this point.
 const DISK_STALL: u64 = 5;
 
-/// The same if no disk is known to be the cause. A very large request blocks all members alike, and their clients would
-/// gain nothing by moving.
+/// Election timeouts after which a blocked member refuses requests, if no disk is known to be the cause. This is long because a very large request blocks all members alike, and their clients would gain nothing by moving.
 const OTHER_STALL: u64 = 30;
 
 /// The ticks for which each wait of a member has lasted.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Waits {
-    /// For a write to the WAL.
+    /// The wait for a write to the WAL.
     pub wal: u64,
-    /// Of committed entries, while none was applied.
+    /// The time for which committed entries have waited while none was applied.
     pub apply: u64,
-    /// Of the shard that is blocked longest: [`crate::Host::shard_stall`].
+    /// The wait of the shard that is blocked longest: [`crate::Host::shard_stall`].
     pub shard: u64,
-    /// For a commit of the database.
+    /// The wait for a commit of the database.
     pub database: u64,
-    /// For a connection from any other member.
+    /// The wait for a connection from any other member.
     pub unreachable: u64,
     /// Whether the write buffer is full, because the database's disk does not keep up.
     pub is_buffer_full: bool,
-    /// Whether its data differ from those of a majority, so that it waits for its replacement.
-    pub is_outvoted: bool,
+    /// Whether the member's data differ from those of a majority, so that it waits for its replacement.
+    pub differs_from_majority: bool,
 }
 
 /// The consequences of [`Waits`].
@@ -37,29 +35,29 @@ pub struct Stall {
     pub pauses_leases: bool,
     /// No checkpoints of leases are proposed, since they would pile up in the log.
     pub skips_checkpoints: bool,
-    /// The WAL's disk is reported, and `/readyz` fails. A leader hands over to a member with a faster one.
+    /// The WAL's disk is reported as hanging, and `/readyz` fails. A leader hands over to a member with a faster disk.
     pub wal_hangs: bool,
-    /// The database's disk is reported.
+    /// The database's disk is reported as hanging.
     pub database_hangs: bool,
     /// The member is not ranked as a successor of the leader.
     pub is_unfit: bool,
-    /// It declines the leadership, because it could not renew leases, or has the wrong data.
+    /// The member declines the leadership, because it could not renew leases, or has the wrong data.
     pub declines: bool,
-    /// It refuses requests that require a leader, so that their clients move to another member.
+    /// The member refuses requests that require a leader, so that their clients move to another member.
     pub refuses: bool,
 }
 
 impl Waits {
-    /// The consequences for a member that `leads` or not, and is the only voter or not.
-    pub(crate) fn judge(self, election_ticks: u64, leads: bool, is_alone: bool) -> Stall {
+    /// Computes the consequences. `leads` is true for the leader, and `is_alone` for the only voter.
+    pub(crate) fn consequences(self, election_ticks: u64, leads: bool, is_alone: bool) -> Stall {
         let lasts = |wait: u64, timeouts: u64| wait >= timeouts.saturating_mul(election_ticks);
         let blocked = self.apply.max(self.shard);
         let (wal_hangs, database_hangs) = (lasts(self.wal, 1), lasts(self.database, DISK_STALL));
-        // Renewals would stop once the write buffer is full, or followers could not forward them. A leader's data are copied.
-        let cannot_lead = database_hangs || lasts(self.unreachable, 1) || self.is_outvoted;
+        // With a hanging database, lease renewals would stop once the write buffer is full. An unreachable leader would get no forwarded renewals. And wrong data would spread, since snapshots come from the leader.
+        let cannot_lead = database_hangs || lasts(self.unreachable, 1) || self.differs_from_majority;
         let patience = if self.is_buffer_full { DISK_STALL } else { OTHER_STALL };
         Stall {
-            // The shortest lease outlives half an election timeout, and the gap that the clock then counts.
+            // Pause after half an election timeout. Even the shortest lease outlasts that, plus the part of the pause that the lease clock still counts.
             pauses_leases: blocked > 1 && lasts(blocked.saturating_mul(2), 1),
             skips_checkpoints: self.apply > 1,
             wal_hangs,
@@ -76,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_wait_has_each_consequence_from_one_tick_on() {
+    fn each_consequence_of_a_wait_begins_at_its_threshold() {
         const NO: u64 = u64::MAX;
         type Row = (fn(&mut Waits, u64), [u64; 9]);
         #[rustfmt::skip]
@@ -95,17 +93,17 @@ mod tests {
             for ticks in 0..400 {
                 let mut waits = Waits::default();
                 set(&mut waits, ticks);
-                let leader = waits.judge(10, true, false);
+                let leader = waits.consequences(10, true, false);
                 let found = [
                     leader.pauses_leases,
                     leader.skips_checkpoints,
                     leader.wal_hangs,
                     leader.database_hangs,
                     leader.is_unfit,
-                    waits.judge(10, false, false).declines,
+                    waits.consequences(10, false, false).declines,
                     leader.declines,
                     leader.refuses,
-                    waits.judge(10, true, true).refuses,
+                    waits.consequences(10, true, true).refuses,
                 ];
                 assert_eq!(found, from.map(|from| ticks >= from), "row {row}, {ticks} ticks");
             }

@@ -3,7 +3,7 @@
 /// A request that waits for a `T`.
 pub trait Waiter<T> {
     /// Ends the request with this result.
-    fn complete(self, news: T);
+    fn complete(self, result: T);
 
     /// True if the client has disconnected.
     fn is_cancelled(&self) -> bool;
@@ -13,10 +13,10 @@ pub trait Waiter<T> {
         self.is_cancelled()
     }
 
-    /// The proposal was probably lost with a leader. For a waiter that ignores the request timeout, and so goes on waiting.
+    /// Reports that the proposal was probably lost with a leader. Called only for a waiter that ignores the request timeout, and so keeps waiting.
     fn report_lost(&self) {}
 
-    /// True if the result matters however late it is: somebody must undo the request if nobody waits for it any more.
+    /// True if the result matters however late it is, because the request must be undone if its client has left by then.
     fn ignores_request_timeout(&self) -> bool {
         false
     }
@@ -58,8 +58,8 @@ pub(crate) mod tests {
     }
 
     impl<T> Waiter<T> for TestWaiter<T> {
-        fn complete(self, news: T) {
-            *self.0.0.borrow_mut() = Some(news);
+        fn complete(self, result: T) {
+            *self.0.0.borrow_mut() = Some(result);
         }
 
         fn is_cancelled(&self) -> bool {

@@ -30,7 +30,7 @@ fn old_changes_do_not_change_the_configuration_of_a_snapshot() {
     let (remove, _) = change(0, ChangeKind::RemoveNode, 4);
     applied(&mut node, 2, &[add, remove]);
     assert_eq!(persisted(&mut node, 2).install, Some(snapshot));
-    tell(&mut node, |inbox| inbox.installed(Index(9)));
+    feed(&mut node, |inbox| inbox.installed(Index(9)));
     assert_eq!(node.raft().conf_state(), &conf_state);
 }
 

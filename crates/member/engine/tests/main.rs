@@ -22,7 +22,7 @@ fn member(voters: u64) -> Node {
 fn tell_at(node: &mut Node, now: u64, add: impl FnOnce(&Inbox)) -> Ready {
     let inbox = Inbox::default();
     add(&inbox);
-    node.tell(inbox.take(), Duration::from_secs(now));
+    node.feed(inbox.take(), Duration::from_secs(now));
     let mut all = node.ready().unwrap_or_default();
     while let Some(ready) = node.ready() {
         assert!(all.persist.is_none() || ready.persist.is_none(), "one write for all: {all:?}, {ready:?}");
@@ -33,20 +33,20 @@ fn tell_at(node: &mut Node, now: u64, add: impl FnOnce(&Inbox)) -> Ready {
     all
 }
 
-fn tell(node: &mut Node, add: impl FnOnce(&Inbox)) -> Ready {
+fn feed(node: &mut Node, add: impl FnOnce(&Inbox)) -> Ready {
     tell_at(node, 0, add)
 }
 
 fn persisted(node: &mut Node, id: u64) -> Ready {
-    tell(node, |inbox| inbox.persisted(PersistId(id)))
+    feed(node, |inbox| inbox.persisted(PersistId(id)))
 }
 
 fn applied(node: &mut Node, index: u64, changes: &[ConfChangeV2]) -> Ready {
-    tell(node, |inbox| _ = inbox.applied(Index(index), &mut changes.to_vec()))
+    feed(node, |inbox| _ = inbox.applied(Index(index), &mut changes.to_vec()))
 }
 
 fn tick(node: &mut Node) -> Ready {
-    tell(node, |inbox| inbox.tick(1, false))
+    feed(node, |inbox| inbox.tick(1, false))
 }
 
 fn message(from: u64, term: u64, body: Body) -> Message {
@@ -54,7 +54,7 @@ fn message(from: u64, term: u64, body: Body) -> Message {
 }
 
 fn receive(node: &mut Node, from: u64, term: u64, body: Body) -> Ready {
-    tell(node, |inbox| assert_eq!(inbox.receive(&mut vec![message(from, term, body)]), 0))
+    feed(node, |inbox| assert_eq!(inbox.receive(&mut vec![message(from, term, body)]), 0))
 }
 
 fn append(prev: (u64, u64), entries: Vec<Entry>, commit: u64) -> Body {

@@ -17,8 +17,8 @@ fn a_lone_voter_commits_only_what_is_durable() {
         "the first entry of the term"
     );
     let read = |id| move |inbox: &Inbox| assert_eq!(inbox.submit(&mut vec![], Some(ReadId(id))), Ok(()));
-    assert_eq!(tell(&mut node, read(1)).reads, [], "held until that entry is committed");
-    let proposed = tell(&mut node, |inbox| {
+    assert_eq!(feed(&mut node, read(1)).reads, [], "held until that entry is committed");
+    let proposed = feed(&mut node, |inbox| {
         let mut proposals = (0..3).map(|id| Proposal::command(id, "x")).collect();
         assert_eq!(inbox.submit(&mut proposals, None), Ok(()));
     });
@@ -29,7 +29,7 @@ fn a_lone_voter_commits_only_what_is_durable() {
     assert_eq!(indexes(&persisted(&mut node, 3).committed), [2, 3, 4]);
     applied(&mut node, 4, &[]);
     let outcome = ReadOutcome::Ready { id: ReadId(2), index: Index(4) };
-    assert_eq!(tell(&mut node, read(2)).reads, [outcome]);
+    assert_eq!(feed(&mut node, read(2)).reads, [outcome]);
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn a_write_that_needs_no_sync_delays_no_message() {
 /// The leader of three members. Its first entry is durable on the others, and not here.
 fn leader() -> Node {
     let mut node = member(3);
-    tell(&mut node, |inbox| inbox.call(Raft::campaign));
+    feed(&mut node, |inbox| inbox.call(Raft::campaign));
     receive(&mut node, 2, 1, Body::PreVoteResponse(VoteReply::default()));
     persisted(&mut node, 1);
     receive(&mut node, 2, 1, Body::VoteResponse(VoteReply::default()));
@@ -103,7 +103,7 @@ fn a_leader_with_a_blocked_shard_transfers_after_three_election_timeouts() {
     persisted(&mut node, 2);
     applied(&mut node, 1, &[]);
     for (ticks, transfer) in [(29, None), (30, Some(1))] {
-        tell(&mut node, |inbox| inbox.set_waits(Waits { shard: ticks, ..Waits::default() }));
+        feed(&mut node, |inbox| inbox.set_waits(Waits { shard: ticks, ..Waits::default() }));
         assert_eq!(transfers_at(&mut node), transfer);
     }
 }
@@ -114,7 +114,7 @@ fn an_unreachable_leader_transfers_at_once() {
     persisted(&mut node, 2);
     applied(&mut node, 1, &[]);
     assert_eq!(transfers_at(&mut node), None);
-    tell(&mut node, |inbox| inbox.set_waits(Waits { unreachable: 10, ..Waits::default() }));
+    feed(&mut node, |inbox| inbox.set_waits(Waits { unreachable: 10, ..Waits::default() }));
     assert_eq!(transfers_at(&mut node), Some(1));
 }
 
@@ -170,7 +170,7 @@ fn a_proposal_waits_no_longer_than_its_client() {
     assert_eq!(receive_at(&mut node, 7, &[heartbeat()]), []);
     // Later proposals are forwarded as always.
     let next = message(3, 0, propose(1));
-    assert_eq!(passed_on(&tell(&mut node, |inbox| _ = inbox.receive(&mut vec![next]))), [(1, 2)]);
+    assert_eq!(passed_on(&feed(&mut node, |inbox| _ = inbox.receive(&mut vec![next]))), [(1, 2)]);
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn follower() -> (Node, u64) {
 #[test]
 fn messages_are_handled_before_ticks() {
     let (mut node, _) = follower();
-    tell(&mut node, |inbox| {
+    feed(&mut node, |inbox| {
         inbox.tick(1, false);
         inbox.receive(&mut vec![message(2, 1, heartbeat())]);
     });
@@ -213,13 +213,13 @@ fn messages_are_handled_before_ticks() {
 fn a_pause_is_handled_before_the_next_tick() {
     let (mut node, election_timeout) = follower();
     for _ in 0..election_timeout {
-        tell(&mut node, |inbox| inbox.tick(1, true));
+        feed(&mut node, |inbox| inbox.tick(1, true));
         assert_eq!(node.raft().status().role, RoleKind::Follower);
     }
 }
 
 #[test]
-fn a_member_that_is_far_behind_in_applying_takes_no_more_entries() {
+fn a_member_far_behind_in_applying_accepts_no_more_entries() {
     let mut node = member(3);
     node.limit_backlog(2 * entry(1).size());
     // Entries that are not committed do not count: more may be needed to commit them.
@@ -235,7 +235,7 @@ fn a_member_that_is_far_behind_in_applying_takes_no_more_entries() {
 }
 
 #[test]
-fn a_member_that_applies_slowly_stops_the_leaders_window_before_it_drops_entries() {
+fn a_slow_member_withholds_acknowledgements_before_it_drops_entries() {
     let mut node = member(3);
     node.limit_backlog(4 * entry(1).size());
     receive(&mut node, 2, 1, append((0, 0), vec![entry(1), entry(2)], 2));

@@ -11,7 +11,7 @@ use apply::snapshot::Installed;
 use apply::{Failure, Machine};
 use backend::{Backend, Storage};
 use engine::{
-    Answer, AppliedEntry, Engine, Error, Host, Leadership, Mail, Parts, RequestId, Shard, Synced, Waiter,
+    ProposalResult, AppliedEntry, Engine, Error, Host, Leadership, Mail, Parts, RequestId, Shard, Synced, Waiter,
 };
 use raft::*;
 use watch::{Hub, StreamId, WatchRequest};
@@ -33,7 +33,7 @@ impl<T> Waiter<T> for Slot<T> {
 
 struct Follower {
     engine: Engine,
-    shard: Shard<Slot<Answer>, Slot<Result<(), Error>>>,
+    shard: Shard<Slot<ProposalResult>, Slot<Result<(), Error>>>,
     now: Cell<Duration>,
     has_inputs: Cell<bool>,
 }
@@ -87,7 +87,7 @@ impl Follower {
         assert!(result.borrow().is_none(), "a response before the commit");
         self.commit(proposal.data);
         match result.take() {
-            Some(Answer::Applied(Ok(reply), _)) => reply.revision,
+            Some(ProposalResult::Applied(Ok(reply), _)) => reply.revision,
             other => panic!("{other:?}"),
         }
     }
@@ -248,13 +248,13 @@ fn a_late_write_is_reported_as_in_no_log_only_if_it_is_postponed() {
         result
     });
     let [_, second] = follower.take_inputs().proposals.try_into().unwrap();
-    follower.engine.post_answer(RequestId(second.id), Answer::Postponed);
+    follower.engine.post_result(RequestId(second.id), ProposalResult::Postponed);
     follower.settle();
 
     follower.now.set(Duration::from_secs(8));
     follower.shard.sweep(&follower, Duration::from_secs(7));
-    assert!(matches!(sent.take(), Some(Answer::Failed(Error::Timeout))));
-    assert!(matches!(postponed.take(), Some(Answer::Failed(Error::NotProposed))));
+    assert!(matches!(sent.take(), Some(ProposalResult::Failed(Error::Timeout))));
+    assert!(matches!(postponed.take(), Some(ProposalResult::Failed(Error::NotProposed))));
     follower.settle();
     assert!(follower.engine.inbox().take().proposals.is_empty(), "it is proposed after its failure");
 }

@@ -6,15 +6,14 @@ use http::header::AUTHORIZATION;
 use http::{Extensions, HeaderMap, HeaderName};
 use service::Credentials;
 
-/// The name in a client's certificate, which the handshake has verified. The gateway puts it among the extensions of the
-/// client's requests. It counts only with `--client-cert-auth`.
+/// The name in a client's certificate, which the handshake has verified. The gateway puts it among the extensions of the client's requests. It identifies a user only with `--client-cert-auth`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientCertificate {
     /// The subject's common name; empty if it has none.
     pub common_name: String,
 }
 
-/// Where a call comes from. The gateway puts it among the extensions of the client's requests, unless it is a Unix socket.
+/// The client's address. The listener puts it among the extensions of the client's requests, except on a Unix socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientAddress(pub SocketAddr);
 
@@ -24,10 +23,10 @@ const TOKENS: [HeaderName; 2] = [HeaderName::from_static("token"), AUTHORIZATION
 /// Marks a call that came through a JSON gateway: its certificate is the gateway's, not the client's.
 const GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
 
-/// The credentials that a call brings.
+/// Extracts the token and the certificate's common name of a call.
 pub(crate) fn credentials(headers: &HeaderMap, extensions: &Extensions) -> Credentials {
     let token = TOKENS.iter().find_map(|name| headers.get(name)).map(|value| {
-        // A value that is no text is an invalid token, not a missing one.
+        // A value that is not valid text counts as an invalid token, not as a missing one.
         let token = value.to_str().unwrap_or_default();
         token.strip_prefix("Bearer ").unwrap_or(token).to_owned()
     });

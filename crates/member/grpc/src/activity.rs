@@ -1,7 +1,6 @@
 //! What has been slow in this process during the last hour, for `cairn slow`.
 //!
-//! Each thread notes its remarkable calls in a [`Journal`]. Every five seconds, the journals and the measurements of the machine become
-//! one *slice*, which is kept in its encoded form. [`api::slowness`] draws the conclusions.
+//! Each thread records its slow, large, frequent and failed calls in a [`Journal`]. Every five seconds, the journals and the measurements of the machine are merged into one *slice*, which is kept in its encoded form. [`api::slowness`] derives the causes from the slices.
 
 mod journal;
 mod stages;
@@ -20,13 +19,13 @@ use server::Member;
 pub(crate) use self::journal::{EndedCall, Journal};
 use crate::load::Load;
 
-/// The slowest requests that a slice keeps.
+/// How many of its slowest requests a slice keeps.
 const SLOWEST_PER_SLICE: usize = 10;
 
 /// The most bytes of all slices. An hour fits, unless it is full of slow requests with long keys.
 const MAX_BYTES: usize = 2 << 20;
 
-/// The watches of a client that does not read, among which the one that is furthest behind is looked for.
+/// The most watches that are visited to find the one that is furthest behind, for a client that does not read its responses.
 const VISITED_WATCHES: usize = 1_000;
 
 /// The slices of a process.
@@ -39,7 +38,7 @@ struct Slices {
     current: Activity,
     /// When `current` was last brought up to date, on the member's clock.
     measured: Duration,
-    /// The encoded slices with their ends on that clock, the oldest first.
+    /// The completed slices, encoded and oldest first, each with the time of its end on the member's clock.
     past: VecDeque<(Duration, Box<[u8]>)>,
     bytes: usize,
 }
@@ -47,7 +46,7 @@ struct Slices {
 impl History {
     /// Adds what has happened since the last call to the current slice.
     pub(crate) fn update(&self, member: &Member, load: &Load) {
-        // This locks shards, whose tasks may wait for the slices.
+        // This runs before the slices are locked: it locks shards, whose tasks may be waiting for the slices.
         let groups = find_unread(member);
         let mut slices = self.0.lock();
         let now = member.now();
@@ -74,11 +73,11 @@ impl History {
         }
     }
 
-    /// The measurements and the slowest requests of this process, without conclusions. Call it off the shards.
+    /// The measurements and the slowest requests of this process, without their causes. Do not call it on a shard.
     pub(crate) fn report(&self, member: &Member, load: &Load, request: &SlowRequest) -> SlowResponse {
         self.update(member, load);
         let period = Duration::from_secs(if request.seconds == 0 { 60 } else { request.seconds.into() });
-        // A copy, so that the task that ends slices does not wait for the decoding.
+        // The slices are copied, so that the task that completes slices does not wait for the lock during the decoding.
         let (current, past) = {
             let slices = self.0.lock();
             let aged = slices.past.iter().rev().map(|(end, slice)| (slices.measured - *end, slice.clone()));
@@ -103,7 +102,7 @@ impl History {
             name,
             is_replica,
             has_leader: if is_replica {
-                server::replica_obstacle(member).is_none()
+                server::replica_lag_reason(member).is_none()
             } else {
                 member.raft().leader() != 0
             },
@@ -117,12 +116,12 @@ impl History {
     }
 }
 
-/// Marks the connections whose clients do not read, and returns a group for each of those that have not for longest.
+/// Marks the connections whose clients do not read their responses. Returns a group for each of the connections that have not read for the longest time.
 fn find_unread(member: &Member) -> Vec<RequestGroup> {
     let unread = member.memory().budget().take_unread().into_iter();
     let mut unread =
         Vec::from_iter(unread.filter_map(|(id, seconds)| Some((member.clients.get(id)?, seconds))));
-    unread.iter().for_each(|(connection, seconds)| connection.note_unread(*seconds, member.now()));
+    unread.iter().for_each(|(connection, seconds)| connection.record_unread(*seconds, member.now()));
     unread.sort_by_key(|(_, seconds)| std::cmp::Reverse(*seconds));
     unread.truncate(GROUPS_PER_REASON);
     let groups = unread.into_iter().map(|(connection, seconds)| {

@@ -1,4 +1,4 @@
-//! What the metadata and the connection of a call say about it. Calls with the same metadata on one connection share this.
+//! The facts about a call that follow from its metadata and its connection. They are computed once, and shared by all calls with the same metadata on one connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -32,13 +32,12 @@ pub(crate) struct Caller {
     /// Whether the client compresses its requests, and accepts such responses.
     pub(crate) wants_gzip: bool,
     pub(crate) wants_previews: bool,
-    /// Whether it is etcd's Go client. That ignores the status after an incomplete message, and discards a complete one if its
-    /// unary call fails. Others get no padding, since they may deliver a message before they read the status.
+    /// Whether a long response whose read fails midway is completed with padding. etcd's Go client needs that: it ignores the status after an incomplete message, but discards a complete message if its unary call fails. Other clients get no padding, since they may deliver a message before they read the status.
     pub(crate) wants_padding: bool,
     pub(crate) wants_kept_history: bool,
     pub(crate) wants_confirmation: bool,
     pub(crate) accepts_differing_data: bool,
-    /// Whether the method is one of the Inspect service.
+    /// Whether the method belongs to the Inspect service.
     pub(crate) is_inspection: bool,
     pub(crate) connection: Connection,
     /// The connection as `cairn clients` lists it.
@@ -52,7 +51,7 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// `extensions` describe the client's connection.
+    /// Parses the metadata in `headers`. `extensions` describe the client's connection.
     pub(crate) fn new(
         handlers: &Arc<Handlers>,
         method: Method,
@@ -77,7 +76,7 @@ impl Caller {
             listed,
             is_identified: AtomicBool::new(false),
             is_inspection: method.service() == Method::Slow.service(),
-            // A proxy in Go has that user agent too, and the JSON gateway passes on any.
+            // The user agent alone does not prove etcd's Go client: a proxy written in Go has it too, and the JSON gateway passes on any user agent.
             wants_padding: headers.get(USER_AGENT).is_some_and(is_go)
                 && headers.contains_key("client-api-version")
                 && !headers.contains_key("grpcgateway-accept"),
@@ -102,7 +101,7 @@ impl Caller {
         }
     }
 
-    /// Lists the connection under `user`, unless that is empty. Credentials have one user, so only the first call costs anything.
+    /// Shows `user` for this connection in `cairn clients`, unless it is empty. The credentials always mean the same user, so this is done only once.
     pub(crate) fn identify(&self, user: &str) {
         if !user.is_empty()
             && !self.is_identified.swap(true, Ordering::Relaxed)

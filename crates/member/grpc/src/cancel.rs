@@ -1,4 +1,4 @@
-//! Lets a call continue after it is canceled, once `service` has said that it must finish.
+//! Lets a call continue after the client has canceled it, if `service` has marked it as one that must finish.
 //!
 //! An entry stays in the log when its call is canceled, so a long write keeps its turn and its memory until it is applied. Otherwise
 //! clients with short deadlines could fill the log. A write that is in no log yet is dropped ([`service::CallerLink`]).

@@ -7,7 +7,7 @@ pub(crate) fn varint_length(value: u64) -> usize {
     prost::encoding::encoded_len_varint(value)
 }
 
-/// The length of a length-delimited field with so many bytes (field numbers below 16).
+/// The encoded length of a length-delimited field with `length` bytes of content. The field number must be below 16.
 pub(crate) fn delimited_length(length: usize) -> usize {
     1 + varint_length(length as u64) + length
 }

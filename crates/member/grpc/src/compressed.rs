@@ -1,7 +1,6 @@
 //! Compresses the responses of a call with gzip.
 //!
-//! A message begins with its compressed length, and a long one is never in memory as a whole. So it is compressed twice: its
-//! preview only to count. Blocks are compressed independently, so that both passes agree and a stream keeps no compressor.
+//! A gRPC message begins with its compressed length, but a long message is never in memory as a whole. So it is compressed twice: the first pass, over its preview, only counts the bytes. Blocks are compressed independently, so that both passes give the same bytes and a stream need not keep a compressor.
 
 use std::cell::RefCell;
 
@@ -20,10 +19,10 @@ use crate::sections::{PREFIX, prefix};
 /// The bytes that are compressed at a time.
 const BLOCK: usize = 32 << 10;
 
-/// Compressing so many bytes takes about as long as visiting one key.
+/// Compressing this many bytes costs about as much as visiting one key.
 const BYTES_PER_KEY: usize = 8;
 
-/// The header of a gzip member without a name or a time (RFC 1952), and the bytes of its end.
+/// A gzip header without a file name or a time (RFC 1952). `END_BYTES` is the length of what [`end`] appends.
 const HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 255];
 const END_BYTES: usize = 10;
 
@@ -31,7 +30,7 @@ thread_local! {
     static COMPRESSOR: RefCell<Compress> = RefCell::new(Compress::new(Compression::fast(), false));
 }
 
-/// Appends deflate blocks that end at a byte and refer to nothing before them.
+/// Compresses `block` into deflate blocks that end on a byte boundary and refer to no earlier data.
 fn deflate(block: &[u8], out: &mut Vec<u8>) -> Result<(), Status> {
     out.reserve(2 * block.len() + 128);
     COMPRESSOR.with_borrow_mut(|compressor| {
@@ -43,14 +42,16 @@ fn deflate(block: &[u8], out: &mut Vec<u8>) -> Result<(), Status> {
     })
 }
 
-/// An empty last block, the checksum and the length.
+/// The end of a gzip stream: an empty final block, the checksum and the uncompressed length.
 fn end(sum: &Crc) -> impl Iterator<Item = u8> + use<> {
     [3, 0].into_iter().chain(sum.sum().to_le_bytes()).chain(sum.amount().to_le_bytes())
 }
 
-/// What precedes so many bytes of deflate blocks.
+/// The gRPC prefix and the gzip header of a message with `deflated` bytes of deflate blocks.
 fn start(deflated: usize) -> Result<Vec<u8>, Status> {
-    Ok([&[1][..], &prefix(HEADER.len() + deflated + END_BYTES)?[1..], &HEADER[..]].concat())
+    const COMPRESSED_FLAG: u8 = 1;
+    let [_, length @ ..] = prefix(HEADER.len() + deflated + END_BYTES)?;
+    Ok([&[COMPRESSED_FLAG][..], &length[..], &HEADER[..]].concat())
 }
 
 /// Compresses a short framed message.
@@ -77,9 +78,9 @@ pub(crate) fn body(body: Body, flow: Flow) -> Body {
 struct Compressor {
     body: Body,
     flow: Flow,
-    /// What is left of the last frame. Compressed pieces keep its reservation.
+    /// The unread rest of the body's last frame. Each compressed piece holds a reference to it, which keeps its memory reserved.
     source: Bytes,
-    /// The bytes of the current message that are not compressed yet, and the checksum of the others.
+    /// The bytes of the current message that are not compressed yet. `sum` is the checksum of those that are.
     left: usize,
     sum: Crc,
     /// The trailers of the body.
@@ -87,7 +88,7 @@ struct Compressor {
 }
 
 impl Compressor {
-    /// The next piece. The end of the body is an error, too.
+    /// The next compressed piece. The end of the body is returned as an error with the code OK.
     async fn next(&mut self) -> Result<Bytes, Status> {
         let mut piece = Vec::new();
         if self.left == 0 {
@@ -125,7 +126,7 @@ impl Compressor {
         Ok(keeping(piece, self.source.clone()))
     }
 
-    /// Reads the length of the next message. None for [`PREVIEW`].
+    /// Reads the prefix of the next message, and returns its length. Returns None for the marker [`PREVIEW`].
     async fn length(&mut self) -> Result<Option<usize>, Status> {
         let prefix = self.read(PREFIX).await?;
         self.left = (&prefix[1..]).get_u32() as usize;
@@ -144,7 +145,7 @@ impl Compressor {
         let mut bytes = Vec::with_capacity(length);
         while bytes.len() < length {
             if self.source.is_empty() {
-                // The body must not wait for memory that this still holds.
+                // The old frame is dropped first, because even an empty slice holds its reservation, for which the body might be waiting.
                 self.source = Bytes::new();
                 let frame = self.body.frame().await.ok_or_else(|| Status::ok(""))??;
                 self.source = frame.into_data().map_err(|trailers| {

@@ -1,8 +1,6 @@
 //! gRPC's standard health service, for probes of containers and load balancers.
 //!
-//! As in etcd there is one name, the empty one, for the whole server. It is `SERVING` as long as the server answers. It is
-//! `NOT_SERVING` while no keys are served, and during a defragmentation with the feature gate `StopGRPCServiceOnDefrag`, although Cairn
-//! serves requests then. Whether the member has a leader is part of `/health`.
+//! As in etcd, there is only the empty service name, which stands for the whole server. Its status is normally `SERVING`. It is `NOT_SERVING` while the member refuses requests for keys. With the feature gate `StopGRPCServiceOnDefrag`, it is also `NOT_SERVING` during a defragmentation, although Cairn serves requests then. The status does not depend on a leader; `/health` checks that.
 
 use std::collections::{BTreeMap, HashMap};
 use std::pin::Pin;
@@ -17,7 +15,7 @@ use crate::status;
 
 /// The messages of `grpc.health.v1`.
 pub(crate) mod message {
-    /// For one service; the empty name stands for the whole server.
+    /// A request for the status of one service. The empty name stands for the whole server.
     #[derive(Clone, PartialEq, prost::Message)]
     pub(crate) struct CheckRequest {
         #[prost(string, tag = "1")]
@@ -31,7 +29,7 @@ pub(crate) mod message {
         pub(crate) status: i32,
     }
 
-    /// For all services.
+    /// A request for the status of all services.
     #[derive(Clone, PartialEq, prost::Message)]
     pub(crate) struct ListRequest {}
 
@@ -49,7 +47,7 @@ pub(crate) mod message {
         Unknown = 0,
         Yes = 1,
         No = 2,
-        /// `Watch` answers so for an unknown name.
+        /// The response of `Watch` for an unknown service name.
         UnknownService = 3,
     }
 }
@@ -59,7 +57,7 @@ use message::{CheckRequest, CheckResponse, ListRequest, ListResponse, Serving};
 /// The state of the server.
 #[derive(Clone)]
 pub(crate) struct Health {
-    /// How many defragmentations run; none if they do not change the state.
+    /// The number of running defragmentations, or None if they do not affect the status.
     defragmentations: Option<watch::Receiver<usize>>,
     /// The reasons why no keys are served.
     refusals: watch::Receiver<BTreeMap<GateCause, String>>,
@@ -105,7 +103,7 @@ impl Health {
         Ok(CheckResponse { status: self.now().into() })
     }
 
-    /// The state, and again whenever it changes, until `end`.
+    /// A stream of the current status and of each change, until the future `end` completes.
     pub(crate) fn watch(
         self,
         request: &CheckRequest,
@@ -115,7 +113,7 @@ impl Health {
             health: Health,
             is_known: bool,
             last: Option<Serving>,
-            /// None once it was ready.
+            /// None once the future has completed.
             end: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
         }
         let is_known = request.service.is_empty();
@@ -166,8 +164,8 @@ mod tests {
         let (running, defragmentations) = watch::channel(0);
         let health = Health { defragmentations: Some(defragmentations), ..good() };
         let now = || health.check(&about("")).unwrap().status();
-        let mut answers = health.clone().watch(&about(""), pending());
-        let mut next = || answers.next().now_or_never().map(|answer| answer.unwrap().unwrap().status());
+        let mut responses = health.clone().watch(&about(""), pending());
+        let mut next = || responses.next().now_or_never().map(|response| response.unwrap().unwrap().status());
         assert_eq!((now(), next(), next()), (Serving::Yes, Some(Serving::Yes), None));
         running.send_replace(2);
         assert_eq!((now(), next(), next()), (Serving::No, Some(Serving::No), None));
@@ -182,8 +180,8 @@ mod tests {
     #[test]
     fn a_server_is_not_serving_while_its_gate_is_closed() {
         let gate = service::gate::KeyGate::default();
-        let mut answers = Health { refusals: gate.subscribe(), ..good() }.watch(&about(""), pending());
-        let mut next = || answers.next().now_or_never().map(|answer| answer.unwrap().unwrap().status());
+        let mut responses = Health { refusals: gate.subscribe(), ..good() }.watch(&about(""), pending());
+        let mut next = || responses.next().now_or_never().map(|response| response.unwrap().unwrap().status());
         assert_eq!((next(), next()), (Some(Serving::Yes), None));
         gate.set(GateCause::Differs, Some(String::new()));
         assert_eq!((next(), next()), (Some(Serving::No), None));
@@ -209,18 +207,18 @@ mod tests {
     #[test]
     fn a_watch_begins_with_the_state_and_stays_open() {
         for (service, status) in [("", Serving::Yes), ("other", Serving::UnknownService)] {
-            let mut answers = good().watch(&about(service), pending());
-            assert_eq!(answers.next().now_or_never().unwrap().unwrap().unwrap().status(), status);
-            assert!(answers.next().now_or_never().is_none(), "{service}: nothing new");
+            let mut responses = good().watch(&about(service), pending());
+            assert_eq!(responses.next().now_or_never().unwrap().unwrap().unwrap().status(), status);
+            assert!(responses.next().now_or_never().is_none(), "{service}: nothing new");
         }
     }
 
     #[test]
     fn a_watch_ends_with_the_member() {
-        let mut answers = good().watch(&about(""), ready(()));
-        assert!(answers.next().now_or_never().unwrap().unwrap().is_ok());
-        let end = answers.next().now_or_never().unwrap().unwrap().unwrap_err();
+        let mut responses = good().watch(&about(""), ready(()));
+        assert!(responses.next().now_or_never().unwrap().unwrap().is_ok());
+        let end = responses.next().now_or_never().unwrap().unwrap().unwrap_err();
         assert_eq!(end.message(), "etcdserver: server stopped");
-        assert!(answers.next().now_or_never().unwrap().is_none());
+        assert!(responses.next().now_or_never().unwrap().is_none());
     }
 }

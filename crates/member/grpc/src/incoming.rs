@@ -1,7 +1,6 @@
 //! Reads the messages of a gRPC request, and reserves memory for a long one before it is received or inflated.
 //!
-//! A gRPC message begins with its length. While a request waits, [`transport::wait_for_memory`] decides how much of the rest is read. A
-//! compressed message ends with its inflated length, and waits for that memory in its compressed form.
+//! A gRPC message begins with its length, so its memory can be reserved before it is read. While a request waits for memory, [`transport::wait_for_memory`] decides how much of its body is read. A compressed message has its inflated length at its end, and stays compressed while it waits for that memory.
 
 use std::io;
 use std::pin::Pin;
@@ -24,28 +23,27 @@ use transport::calls::gzip;
 use crate::messages::check_length;
 use crate::sections::PREFIX;
 
-/// A request of at most so many bytes needs no reservation.
+/// A request that is shorter than this many bytes needs no reservation.
 const SHORT: usize = 4 << 10;
 
 /// The copies of a request that exist at a time: as received, as an entry, and in the buffer of the WAL.
 const COPIES: usize = 3;
 
-/// A message that inflates to more than it announces gets so many times the memory for the next attempt. A permit that only
-/// doubles would not wait for its turn.
+/// If a message inflates to more than it announces, the next attempt reserves this multiple of the memory. A factor of two would be too small, because a permit that only doubles does not wait for its turn.
 const GROWTH: usize = 4;
 
-/// Inflating so many bytes takes about as long as visiting one key.
+/// Inflating this many bytes costs about as much as visiting one key.
 const BYTES_PER_KEY: usize = 32;
 
 /// The messages in the body of a gRPC request.
 pub(crate) struct Requests<B = transport::RequestBody> {
     body: B,
-    /// What is left of its last frame.
+    /// The unread rest of the body's last frame.
     data: Bytes,
     is_gzip: bool,
     /// The most bytes of a message, before and after it is inflated.
     limit: usize,
-    /// Runs while an admitted request arrives.
+    /// Detects a client that stalls while it sends a request whose memory is already reserved.
     upload: Option<Box<transport::Upload>>,
 }
 
@@ -58,7 +56,7 @@ struct Prefix {
 
 /// The reservation for the messages of a call.
 enum Memory<'a> {
-    /// For a call that may last for days. It never waits.
+    /// For a call that may last for days, such as a stream. If there is no room, it fails instead of waiting.
     Buffer(StreamBuffer),
     /// For the only request of any other call. The permit covers a message of `room` bytes.
     Request { member: &'a Member, call: &'a Call, permit: Permit, room: usize },
@@ -113,7 +111,7 @@ impl Requests {
         connection: &Connection,
     ) -> Result<(Bytes, Admitted), Status> {
         let prefix = self.prefix().await?.ok_or_else(|| Status::internal("Missing request message."))?;
-        let mut memory = match waits_long(call.method) {
+        let mut memory = match may_block_long(call.method) {
             true => Memory::Buffer(stream_buffer(member, connection)),
             false => Memory::Request { member, call, permit: Permit::default(), room: SHORT - 1 },
         };
@@ -149,7 +147,7 @@ impl Requests {
         Ok((message, admitted))
     }
 
-    /// Reserves the memory of a stream, and reads its requests as they arrive. Streams of renewals count apart from watchers.
+    /// Reserves the memory of a stream, and reads its requests as they arrive. Lease renewals get priority, so that watch streams cannot crowd them out.
     pub(crate) fn into_stream(
         self,
         member: &Member,
@@ -187,7 +185,7 @@ impl<B: Body<Data = Bytes, Error = io::Error> + Unpin> Requests<B> {
         Ok(Requests { body, data: Bytes::new(), is_gzip, limit, upload: None })
     }
 
-    /// The next message of a stream. It is a copy, since a watcher would keep the buffer of the connection for days.
+    /// Reads the next message of a stream. The message is copied, because a watcher that keeps a slice of it would pin the connection's buffer for days.
     async fn next(&mut self, memory: &mut Memory<'_>) -> Result<Option<Bytes>, Status> {
         let Some(Prefix { is_compressed, length }) = self.prefix().await? else { return Ok(None) };
         memory.fit(length, 0).await?;
@@ -243,7 +241,7 @@ impl<B: Body<Data = Bytes, Error = io::Error> + Unpin> Requests<B> {
         Ok(())
     }
 
-    /// Waits until there are data. False at the end of the body.
+    /// Waits until `data` is not empty. Returns false at the end of the body.
     fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Result<bool, Status>> {
         while self.data.is_empty() {
             // An empty slice still owns the buffer of the connection.
@@ -269,7 +267,7 @@ impl<B: Body<Data = Bytes, Error = io::Error> + Unpin> Requests<B> {
 
 /// Takes the only request of a call, if it has arrived completely and needs no reservation.
 pub(crate) fn take_short(method: Method, body: &mut transport::RequestBody) -> Option<Bytes> {
-    if method.kind() == MethodKind::BidiStream || waits_long(method) {
+    if method.kind() == MethodKind::BidiStream || may_block_long(method) {
         return None;
     }
     let mut framed = body.take_whole_if(|bytes| {
@@ -284,7 +282,7 @@ fn overloaded(refusal: Overloaded) -> Status {
     flow::overloaded(refusal).into()
 }
 
-/// What a call holds until it is executed.
+/// The memory reservations that a call holds until it is executed.
 #[derive(Default)]
 pub(crate) struct Admitted {
     _allowance: Permit,
@@ -296,12 +294,12 @@ fn stream_buffer(member: &Member, connection: &Connection) -> StreamBuffer {
     StreamBuffer::new(member.memory().budget(), Some(connection))
 }
 
-/// Whether a request may wait for days. It must not delay other requests meanwhile, so it counts like a stream.
-fn waits_long(method: Method) -> bool {
+/// Whether a request may block for days. Its memory is then reserved like that of a stream, so that it delays no other request.
+fn may_block_long(method: Method) -> bool {
     matches!(method, Method::Lock | Method::Campaign)
 }
 
-/// Holds the memory of a long request. Only a write gets it as a part of its call, since a stream keeps its call until it ends.
+/// Holds the memory of a long request. Only writes also store the reservation in `call`, because a stream would keep it there until the stream closes.
 fn hold(call: &mut Call, memory: Option<RequestMemory>) -> Admitted {
     if matches!(call.method, Method::Put | Method::DeleteRange | Method::Txn) {
         call.memory.clone_from(&memory);
@@ -309,7 +307,7 @@ fn hold(call: &mut Call, memory: Option<RequestMemory>) -> Admitted {
     Admitted { _memory: memory, ..Admitted::default() }
 }
 
-/// Takes over the memory that the JSON gateway has reserved before it read a request of `length` bytes.
+/// Adopts the memory that the JSON gateway has reserved for a request of `length` bytes.
 pub(crate) fn admit_received(
     member: &Member,
     call: &mut Call,
@@ -317,7 +315,7 @@ pub(crate) fn admit_received(
     memory: Option<RequestMemory>,
     length: usize,
 ) -> Result<Admitted, Status> {
-    if !waits_long(call.method) {
+    if !may_block_long(call.method) {
         return Ok(hold(call, memory));
     }
     let mut buffer = stream_buffer(member, connection);

@@ -1,12 +1,8 @@
-//! The Inspect service: what is in this member, and what has changed.
+//! The Inspect service: Cairn's own RPCs behind `cairn status`, `du`, `history`, `log`, `top` and the console.
 //!
-//! Everything is read from snapshots of the index, on threads that serve no client. A call that needs more than a lookup
-//! answers in parts, so that its memory is bounded.
+//! Keys are read from snapshots of the index, on threads that serve no connections. A call that needs more than a lookup responds in parts, so that its memory is bounded.
 //!
-//! It keeps no data of its own. The index has the sizes of all versions beside its counts, so a prefix of any size is a lookup, and
-//! nodes in which nothing has changed are passed over. Long answers come in parts of a mebibyte. Between two parts nothing is
-//! held, so a slow client delays no compaction, and may be told that one has passed it. `cairn undo` is a client: it compares
-//! revisions in transactions, and needs nothing from the server that others do not have.
+//! The service keeps no data of its own. Each node of the index has the counts and the sizes of the versions below it, so the size of any prefix is one lookup, and unchanged nodes can be skipped. Long responses come in parts of a mebibyte. Nothing is held between two parts, so a slow client delays no compaction, but may get an error if a compaction overtakes it. There is no RPC for `cairn undo`, which uses ordinary transactions that compare revisions.
 
 mod authors;
 mod browse;
@@ -57,16 +53,16 @@ pub(crate) use settings::settings;
 pub(crate) use slow::slow;
 pub(crate) use tenant::change_tenant;
 
-/// How many parts, versions or locks an answer has if the client does not say.
+/// The default number of folders, keys, versions or locks in a response.
 const LIMIT: usize = 1_000;
 
-/// The most that it may ask for.
+/// The highest limit that a client may request.
 const MAX_LIMIT: usize = 10_000;
 
-/// The bytes of records in one answer.
-const ANSWER: usize = 1 << 20;
+/// The most bytes of records in one response.
+const RESPONSE_BYTES: usize = 1 << 20;
 
-/// The keys that a turn counts for. The size of a response limits what these reads visit.
+/// The cost that each read is charged, in keys. It is fixed, because the size of a response limits what these reads visit.
 const KEYS_PER_TURN: usize = 50_000;
 
 /// The flow of a call in the budget.
@@ -75,15 +71,15 @@ fn flow(member: &Member, call: &Call) -> Flow {
 }
 
 /// Runs `work` on a thread for long reads, in its turn.
-async fn apart<T: Send + 'static>(
+async fn read_on_worker<T: Send + 'static>(
     flow: &Flow,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
     flow.read(KEYS_PER_TURN, work).await.map_err(status::of)
 }
 
-fn limit(asked: u32) -> usize {
-    if asked == 0 { LIMIT } else { MAX_LIMIT.min(asked as usize) }
+fn limit(requested: u32) -> usize {
+    if requested == 0 { LIMIT } else { MAX_LIMIT.min(requested as usize) }
 }
 
 pub(crate) async fn overview(
@@ -154,7 +150,7 @@ pub(crate) async fn usage(
         limit: self::limit(limit),
     };
     let store = member.store().clone();
-    let found = apart(&flow(member, call), move || store.usage(&query)).await?;
+    let found = read_on_worker(&flow(member, call), move || store.usage(&query)).await?;
     Ok(listing(member, prefix, found))
 }
 
@@ -166,7 +162,7 @@ pub(crate) async fn largest(
     let query = SearchQuery { prefix: prefix.clone(), scope: Scope::All, from, limit: self::limit(limit) };
     let store = member.store().clone();
     let read = move || if children { store.largest_children(&query) } else { store.largest_keys(&query) };
-    Ok(listing(member, prefix, apart(&flow(member, call), read).await?))
+    Ok(listing(member, prefix, read_on_worker(&flow(member, call), read).await?))
 }
 
 pub(crate) async fn search(
@@ -176,7 +172,7 @@ pub(crate) async fn search(
 ) -> Result<UsageResponse, Status> {
     let query = SearchQuery { prefix: prefix.clone(), scope: Scope::All, from, limit: self::limit(limit) };
     let store = member.store().clone();
-    let found = apart(&flow(member, call), move || store.search(&query, &text)).await?;
+    let found = read_on_worker(&flow(member, call), move || store.search(&query, &text)).await?;
     Ok(listing(member, prefix, found))
 }
 
@@ -190,14 +186,14 @@ pub(crate) async fn history(
     }
     let store = member.store().clone();
     let read = move || {
-        let records = with_values.then_some(ANSWER);
+        let records = with_values.then_some(RESPONSE_BYTES);
         store.versions(&VersionsQuery { key: &key, before, limit: self::limit(limit), records })
     };
-    let found = apart(&flow(member, call), read).await?.map_err(status::store)?;
-    let moments = member.moments();
+    let found = read_on_worker(&flow(member, call), read).await?.map_err(status::store)?;
+    let time_index = member.time_index();
     let versions = found.versions.into_iter().map(|version| Version {
         revision: version.info.mod_revision.main,
-        time: moments.written(version.info.mod_revision.main).unwrap_or(0),
+        time: time_index.written(version.info.mod_revision.main).unwrap_or(0),
         size: version.length as i64,
         deleted: version.tombstone,
         lease: version.info.lease,
@@ -210,7 +206,7 @@ pub(crate) async fn history(
         header: Some(member.header(found.revision)),
         compact_revision: found.compact_revision.max(0),
         more: found.more,
-        times_since: moments.first().map_or(0, |first| first.time),
+        times_since: time_index.first().map_or(0, |first| first.time),
     })
 }
 
@@ -235,7 +231,7 @@ pub(crate) async fn moment(
             Err(status::etcd(Etcd::FutureRev))
         }
         MomentRequest { time: 0, revision } => {
-            let time = member.moments().written(revision).ok_or_else(|| {
+            let time = member.time_index().written(revision).ok_or_else(|| {
                 Status::out_of_range(format!(
                     "this member does not know when revision {revision} was written"
                 ))
@@ -252,7 +248,7 @@ pub(crate) async fn locks(
     LocksRequest { prefix, limit }: LocksRequest,
 ) -> Result<LocksResponse, Status> {
     let shared = Arc::clone(member);
-    let found = apart(&flow(member, call), move || locks::of(&shared, &prefix, self::limit(limit))).await?;
+    let found = read_on_worker(&flow(member, call), move || locks::of(&shared, &prefix, self::limit(limit))).await?;
     let mut found = found.map_err(status::store)?;
     locks::add_leaders_ttls(member, call, &mut found.locks).await;
     found.unreachable = locks::add_authors(member, call, &mut found.locks).await;

@@ -60,7 +60,7 @@ pub(crate) async fn range(
     output
 }
 
-/// A response that reads its records while it is sent. If that takes long, it is logged as a slow read.
+/// Builds a response that reads its records while it is sent. If the reading lasts long, it is logged as a slow range.
 async fn long_range(
     member: &Arc<Member>,
     call: &Call,
@@ -100,7 +100,7 @@ pub(crate) async fn respond(
     };
     let outline = with_header(long.outline, header).map_err(status::of)?;
     let sections = Sections::of(&LongBody { outline, lists: long.lists });
-    // A write has taken effect, so its response is not refused.
+    // The flow is marked as started, so that the budget does not refuse the response to a write that has already taken effect.
     let flow = Flow::of(&**member, call, b"").started();
     let response = Box::pin(LongResponse::admit(sections, flow, permit)).await?;
     Ok(RpcOutput::Body(response.into_body(record.caller.wants_padding)))

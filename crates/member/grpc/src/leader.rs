@@ -4,8 +4,7 @@
 //! leader either. After that it is refused at once, so that its client turns to another member. An open stream ends only
 //! after three election timeouts without a leader, since opening all streams again costs more than a short election.
 //!
-//! A member whose disk hangs still hears its leader, but delivers no events. It counts as having none
-//! ([`controllers::leadership::LeaderState::is_stalled`]), except for the renewals of leases: see [`refusal_while_stalled`].
+//! A member whose disk hangs is *stalled* ([`controllers::leadership::LeaderState::is_stalled`]). It still receives its leader's messages, but delivers no events. So it counts as having no leader, except for lease renewals: see [`refusal_while_stalled`].
 
 use std::sync::Arc;
 
@@ -19,8 +18,8 @@ use tonic::body::Body;
 use crate::status;
 use transport::calls::cut_short;
 
-/// Election timeouts without a leader until streams end (etcd's number).
-const MOST_WITHOUT: u32 = 3;
+/// The number of election timeouts without a leader after which streams are closed (etcd's number).
+const MAX_LEADERLESS_TIMEOUTS: u32 = 3;
 
 /// The header that requires a leader, with the value `true`.
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
@@ -33,9 +32,7 @@ pub(crate) fn is_required(headers: &HeaderMap) -> bool {
 /// The error for a call that requires a leader while the member is stalled, or `None` if it is served even then. `method` is
 /// `None` for a service that etcd's API does not list.
 ///
-/// A renewal needs no disk of this member, since the leader serves it. With authentication, its permission cannot be checked
-/// here, so its client must move. It gets a timeout then, because Go's client gives up its leases at `no leader`. A replica is
-/// stalled only while it has no leader.
+/// A lease renewal is served, because the leader handles it without this member's disk. With authentication, however, a stalled member cannot check the permission, so the client must move to another member. The error is then a timeout, because Go's client abandons its leases after `no leader`. A replica is stalled only while it has no leader, so it serves no renewals then.
 pub(crate) fn refusal_while_stalled(member: &Member, method: Option<Method>) -> Option<Etcd> {
     if method != Some(Method::LeaseKeepAlive) || member.replication.is_replica() {
         return Some(Etcd::NoLeader);
@@ -60,7 +57,7 @@ pub(crate) async fn require(member: &Member, method: Option<Method>) -> Result<(
     Box::pin(tokio::time::timeout(left, follows)).await.map_err(|_| Etcd::NoLeader)
 }
 
-/// Ends streams that require a leader when there is none for too long.
+/// Closes the streams that require a leader, when the member has had no leader for too long or is stalled.
 #[derive(Clone)]
 pub(crate) struct LeaderWatch {
     /// Changes whenever streams must end because there is no leader.
@@ -76,7 +73,7 @@ impl LeaderWatch {
 
     /// Watches the leader until the member stops.
     pub(crate) async fn monitor(self, member: Arc<Member>) {
-        let limit = member.config().duties.election_timeout * MOST_WITHOUT;
+        let limit = member.config().duties.election_timeout * MAX_LEADERLESS_TIMEOUTS;
         let lose = async {
             loop {
                 member.leadership.wait_for_no_leader().await;
@@ -89,7 +86,7 @@ impl LeaderWatch {
             loop {
                 member.leadership.wait_for_stalled(true).await;
                 self.stalled.send_replace(());
-                // A stream that was being opened may be bound just afterwards, so this repeats.
+                // The signal is repeated while the stall lasts, because a stream that was being opened may subscribe just after it.
                 let _ = tokio::time::timeout(limit, member.leadership.wait_for_stalled(false)).await;
             }
         };
@@ -105,7 +102,7 @@ impl LeaderWatch {
         let mut lost = self.lost.subscribe();
         let mut stalled = self.stalled.subscribe();
         cut_short(response, async move {
-            // The senders live as long as the services.
+            // `changed` cannot fail, because the senders live as long as the services.
             let error = tokio::select! {
                 biased;
                 _ = lost.changed() => None,

@@ -1,4 +1,4 @@
-//! The lists of the Lease service, and the stream of LeaseKeepAlive, which counts its messages and ends when the member stops.
+//! The Lease service's responses with lists, and the LeaseKeepAlive stream, which counts its messages and closes when the member stops.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -78,13 +78,13 @@ fn with_expiries(
     })
 }
 
-/// etcd's Go client repeats a `KeepAliveOnce` only after a text that is not exactly one of etcd's errors.
+/// The error at a stop. It differs from etcd's on purpose: etcd's Go client retries a `KeepAliveOnce` only after a message that is not exactly one of etcd's errors.
 const STOPPED: &str = "etcdserver: server stopped; repeat the renewal";
 
 /// A stream of responses that ends with an error when the member stops.
 struct UntilStopped<S> {
     responses: Pin<Box<S>>,
-    /// None once it was ready.
+    /// None once the future has completed.
     stopping: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 

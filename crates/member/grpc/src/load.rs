@@ -1,14 +1,10 @@
-//! Who keeps this member busy: calls by folder of their keys, client, user and method, and the last hour in numbers.
+//! Counts the load for `cairn top`: calls by the folder of their keys, by client, by user, by method and by key. It also keeps the rates of the last hour.
 //!
-//! **Problem.** There may be millions of clients and folders, every call counts, and nobody may wait for that.
+//! **Problem.** There may be millions of clients and folders. Every call must be counted, in bounded memory and without delaying the call.
 //!
-//! **Idea.** Each thread counts in a table of its own ([`Slot`]), with one lookup a call. When a table is full, or somebody asks, it
-//! is added up by each of the four names ([`heaviest`]). These keep the names with the most calls in fixed memory and know how far they
-//! may be wrong. They begin anew every five seconds, so what was heavy yesterday hides nothing; answers cover the last five to ten.
-//! Single keys are too many for that table, so each thread keeps its own heaviest keys, which are merged on request.
+//! **Idea.** Each thread counts in a table of its own ([`Slot`]), with one lookup per call. An *entry* of that table is one combination of four names: folder, client, user and method. When a table is full, or a report is requested, its entries are summed by each of the four names. These sums ([`heaviest`]) keep only the names with the most calls, in fixed memory, and know the bound of their error. They restart with every *slice* of five seconds, so that old load hides nothing, and a report covers the last five to ten seconds. Single keys are too many for the table, so each thread keeps its own heaviest keys, which are merged for a report.
 //!
-//! The sums for a prefix come from the heaviest entries with all four names. An entry knows only the folder of its keys, so a prefix
-//! that is no folder is *tracked*: from the first request for it on, its keys get a second entry.
+//! The sums for a prefix come from the heaviest entries with all four names. An entry knows only the folder of its keys, so a prefix that is not a folder must be *tracked*: from the first report for that prefix on, its keys are also counted in a second entry, whose [`Scope`] names the prefix.
 //!
 //! | module | contents |
 //! |---|---|
@@ -44,16 +40,16 @@ use crate::activity::Journal;
 /// A table with a fast hash function, since every call looks up its names. Each has a few thousand rows at most.
 type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
 
-/// How long the heaviest are counted before this begins anew.
+/// The length of a slice, after which the counting restarts.
 pub(crate) const SLICE: Duration = Duration::from_secs(5);
 
-/// The most different callers and folders in the table of a thread.
+/// The most entries in the table of a thread.
 const SLOT_ROWS: usize = 1_000;
 
-/// The bytes of a key that count. Longer ones with the same beginning are one.
+/// The bytes of a key that are counted. Longer keys with the same beginning count as one key.
 pub(crate) const KEY_BYTES: usize = 256;
 
-/// One in so many operations on the same key is reported as a sign of a hot key.
+/// One in this many operations on the same key is passed to `cairn slow`, as a sign of a hot key.
 pub(crate) const HOT_KEY_STEP: u64 = 16;
 
 /// The most prefixes that are tracked at once, and for how long one is tracked after the last request for it.
@@ -70,18 +66,18 @@ pub(crate) struct Counts {
     pub(crate) lists: u64,
     /// Events for watchers.
     pub(crate) events: u64,
-    /// Keys and values that were sent or returned.
+    /// The bytes of keys and values that were sent or returned.
     pub(crate) bytes: u64,
     /// The reads, writes and lists of calls that have failed.
     pub(crate) failures: u32,
-    /// The operations of timed calls, with the sum of their times and the longest one, in microseconds.
+    /// The number of operations of timed calls. `micros` is the sum of their durations, and `slowest` the longest, in microseconds.
     pub(crate) timed: u32,
     pub(crate) micros: u64,
     pub(crate) slowest: u64,
 }
 
 impl Counts {
-    /// What each operation of a call inherits from it. `took` is None for a call that is not timed.
+    /// The counts that each operation of a call inherits from the call. `took` is None for a call that is not timed.
     pub(crate) fn of_outcome(has_failed: bool, took: Option<Duration>) -> Self {
         let micros = took.map_or(0, |took| took.as_secs() * 1_000_000 + u64::from(took.subsec_micros()));
         Self {
@@ -93,7 +89,7 @@ impl Counts {
         }
     }
 
-    /// A call without keys that had this outcome.
+    /// Adds to an outcome the single read or write as which a call without keys is counted.
     pub(crate) fn without_keys(self, is_write: bool, bytes: usize) -> Self {
         let writes = u64::from(is_write);
         Self { reads: 1 - writes, writes, bytes: bytes as u64, ..self }
@@ -134,28 +130,28 @@ struct State {
     now: Slice,
     before: Slice,
     curves: Curves,
-    /// The one that was asked for last comes last.
+    /// The tracked prefixes, the most recently requested last.
     tracked: Vec<Tracked>,
     /// The scope of the next tracked prefix.
     next_scope: Scope,
 }
 
-/// A prefix that is no folder, and whose keys are counted for that reason.
+/// A prefix that is not a folder, so that its keys must be counted separately.
 #[derive(Clone)]
 struct Tracked {
     prefix: Bytes,
     scope: Scope,
     since: Instant,
-    asked: Instant,
+    requested: Instant,
 }
 
-/// The heaviest of some seconds.
+/// The counts of one [`SLICE`].
 struct Slice {
     began: Instant,
     total: Counts,
-    /// In the order of [`By`], without keys.
+    /// The heaviest folders, clients, users and methods, in the order of [`By`].
     heaviest: [Heaviest; 4],
-    /// The entries with a folder, by their whole names, and the calls of all of those.
+    /// The heaviest entries that have a folder, by their packed names. `entry_calls` counts the calls of all such entries, including dropped ones.
     entries: Heaviest,
     entry_calls: u64,
 }
@@ -177,7 +173,7 @@ impl Slice {
 pub(crate) struct Slot {
     /// By method, client, user and folder, as [`names::pack`] writes them.
     counts: HashMap<Box<[u8]>, Counts>,
-    /// The name under construction.
+    /// A reused buffer for packing a name.
     name: Vec<u8>,
     /// The heaviest keys of the current slice and of the one before.
     keys: [Heaviest; 2],
@@ -187,16 +183,16 @@ pub(crate) struct Slot {
     pub(crate) journal: Journal,
 }
 
-/// The answer to who does most.
+/// A report of the heaviest names.
 pub(crate) struct Top {
     pub(crate) seconds: f64,
     pub(crate) rows: Vec<(Vec<u8>, Row)>,
-    /// All together. Its error is that of a name without a row.
+    /// The sum of all calls. Its error is the number of calls that a name without a row may have had.
     pub(crate) total: Row,
 }
 
 impl Load {
-    /// For so many threads.
+    /// Creates the counts, with a table for each of `threads` threads.
     pub(crate) fn new(threads: usize) -> Self {
         let state = State {
             now: Slice::new(),
@@ -229,18 +225,17 @@ impl Load {
         }
     }
 
-    /// Calls `count` for those of the next `events` watch events that are to be counted under their keys, as
-    /// [`event_sampler::sample`] does.
+    /// Calls `count` for each sample among the next `events` watch events of this thread. See [`event_sampler::sample`].
     pub(crate) fn sample_events(&self, events: usize, count: impl FnMut(usize, u64)) {
         event_sampler::sample(self.slice.load(Ordering::Relaxed), events, count);
     }
 
-    /// Takes the remarkable calls of all threads.
+    /// Drains the journals of all threads, for `cairn slow`.
     pub(crate) fn take_journals(&self) -> impl Iterator<Item = Activity> {
         self.slots.iter().map(|slot| std::mem::take(&mut slot.lock().journal)).map(Journal::into_activity)
     }
 
-    /// Takes what all threads have counted.
+    /// Moves the counts of all threads into the current slice.
     fn gather(&self, state: &mut State) {
         for slot in &self.slots {
             let mut slot = slot.lock();
@@ -250,12 +245,12 @@ impl Load {
         }
     }
 
-    /// Begins a new slice. To be called once in [`SLICE`].
+    /// Begins a new slice. Call it once per [`SLICE`].
     pub(crate) fn tick(&self, time: i64, db_size: u64) {
         let mut state = self.state.lock();
         self.gather(&mut state);
         self.slice.fetch_add(1, Ordering::Relaxed);
-        state.tracked.retain(|one| one.asked.elapsed() < TRACKING);
+        state.tracked.retain(|one| one.requested.elapsed() < TRACKING);
         for slot in &self.slots {
             let mut slot = slot.lock();
             slot.tracked.clone_from(&state.tracked);
@@ -270,14 +265,14 @@ impl Load {
         curves.end_step(calls, took, time, db_size);
     }
 
-    /// Who did most in the last seconds, on the keys with a prefix. If that is empty, calls without keys count too.
+    /// The heaviest names of the last two slices, counting only keys with `prefix`. With an empty prefix, calls without keys count too.
     pub(crate) fn top(&self, by: By, prefix: &[u8], limit: usize) -> Top {
         let prefix = &prefix[..prefix.len().min(KEY_BYTES)];
         let mut state = self.state.lock();
         self.gather(&mut state);
         let mut since = state.before.began;
         let (mut rows, error) = if by == By::Key {
-            // Copies, so that no thread waits for the merge.
+            // The tables are copied, so that no thread waits for its lock during the merge.
             let keys: Vec<Heaviest> = self.slots.iter().flat_map(|slot| slot.lock().keys.clone()).collect();
             let (mut rows, error) = heaviest::merged(&keys.iter().collect::<Vec<_>>());
             rows.retain(|(key, _)| key.starts_with(prefix));
@@ -303,18 +298,18 @@ impl Load {
         Top { seconds: since.elapsed().as_secs_f64(), rows, total: Row { counts, error } }
     }
 
-    /// Begins to track a prefix, or goes on with it.
+    /// Starts to track a prefix, or extends its tracking.
     fn track(&self, state: &mut State, prefix: &[u8]) -> Tracked {
         let now = Instant::now();
-        let known =
+        let existing =
             state.tracked.iter().position(|one| one.prefix == prefix).map(|at| state.tracked.remove(at));
-        let tracked = known.map_or_else(
+        let tracked = existing.map_or_else(
             || {
                 let scope = state.next_scope;
                 state.next_scope = scope.0.checked_add(1).map_or(Scope::FIRST_PREFIX, Scope);
-                Tracked { prefix: Bytes::copy_from_slice(prefix), scope, since: now, asked: now }
+                Tracked { prefix: Bytes::copy_from_slice(prefix), scope, since: now, requested: now }
             },
-            |known| Tracked { asked: now, ..known },
+            |existing| Tracked { requested: now, ..existing },
         );
         if state.tracked.len() == MAX_TRACKED {
             state.tracked.remove(0);
@@ -372,8 +367,7 @@ impl Slot {
         self.keys[0].add(&key[..key.len().min(KEY_BYTES)], counts).operations()
     }
 
-    /// Counts sampled events under their key, which [`Slot::add`] has counted for their client. It has counted them in their folder
-    /// too, if it `has_folder`.
+    /// Counts sampled events under their key. [`Slot::add`] has already counted them for their client, and for their folder if `has_folder` is true.
     pub(crate) fn add_events(&mut self, who: Who<'_>, key: &[u8], has_folder: bool, counts: Counts) {
         self.add_to_key(who, key, counts);
         if !has_folder {
@@ -381,8 +375,7 @@ impl Slot {
         }
     }
 
-    /// Counts operations on keys, each by itself and with the `outcome` of their call. `bytes` are those that belong to no single
-    /// operation, and count for the first. Returns an operation that has completed a [`HOT_KEY_STEP`] of its key.
+    /// Counts each operation of a call, with the call's `outcome`. `bytes` belong to no single operation, and are counted with the first. Returns an operation whose key has just been used another [`HOT_KEY_STEP`] times, if there is one.
     pub(crate) fn add_operations<'a>(
         &mut self,
         who: Who<'_>,
@@ -406,7 +399,7 @@ impl Slot {
             }
             counts += one;
             let here = folder(&operation.key);
-            // Neighbours in one folder are counted together.
+            // Consecutive operations in the same folder are added to the table together.
             if operations.get(at + 1).is_none_or(|next| folder(&next.key) != here) {
                 self.add(who, Some(here), std::mem::take(&mut counts));
             }
@@ -414,7 +407,7 @@ impl Slot {
         frequent
     }
 
-    /// Notes the time of a call that was answered once.
+    /// Records the duration of a unary call.
     pub(crate) fn took(&mut self, micros: u64) {
         self.times.add(micros);
     }
@@ -488,7 +481,7 @@ mod tests {
         assert_eq!(top(By::Method), rows(&[("etcdserverpb.KV/Put", 4)]));
     }
 
-    /// The truth is a list of all operations and events.
+    /// The reference is a plain list of all operations and events.
     #[test]
     fn each_column_is_right_in_every_grouping_and_for_every_prefix() {
         const KEYS: [&str; 7] =
@@ -565,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_heavy_is_forgotten() {
+    fn old_load_expires_from_the_counts() {
         let load = Load::new(1);
         let who = Who { number: 0, address: None, agent: b"", user: "ann" };
         let reads = || load.top(By::User, b"", 10).rows.first().map_or(0, |(_, row)| row.counts.reads);

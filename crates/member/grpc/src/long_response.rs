@@ -16,34 +16,34 @@ use crate::outgoing::{self, PIECE};
 use crate::sections::Sections;
 use crate::status;
 
-/// The bytes that are read at a time if the budget has none to spare. With a short record they fit into the allowance.
+/// The size of a part while the budget has no memory to spare. With a short record, such a part fits into the connection's allowance.
 const SMALL_PART: usize = SMALL / 2;
 
-/// The same from the disk. Many such reads are in flight at once, and the allocator would keep their buffers if they were larger.
+/// The size of a part that is read from the disk. Many such reads are in flight at once, and the allocator would keep their buffers if they were larger.
 const DISK_PART: usize = 48 << 10;
 
-/// A response with more records or more bytes begins on another thread.
+/// A response with more records than this, or more bytes than `MANY_BYTES`, reads its first part on another thread.
 const MANY_RECORDS: usize = 1_001;
 const MANY_BYTES: usize = 1 << 20;
 
-/// After a part that took less, the next one is read on the connection's thread, whose core then has it in its cache.
+/// If a part was read faster than this, the next part is read on the connection's thread, whose core then has it in its cache.
 const QUICK_PART: Duration = Duration::from_millis(1);
 
 /// The longest response that is read in one go, if that is faster and the budget has room.
 const MAX_AT_ONCE: usize = 64 << 20;
 
-/// Reading so many bytes takes about as long as visiting one key.
+/// Reading this many bytes costs about as much as visiting one key.
 const BYTES_PER_KEY: usize = 100;
 
 const KEYS_PER_MICROSECOND: usize = 20;
 
-/// Reading a record takes about as long as visiting so many keys.
+/// Reading a record costs about as much as visiting this many keys.
 const KEYS_PER_RECORD: usize = 20;
 
-/// The memory of a list beside its records, with its part of the response. A transaction may have many.
+/// The memory that a list needs in addition to its records, including its section of the response. A transaction may have many lists.
 const LIST_BYTES: usize = 512;
 
-/// Encodes a long message on another thread, and returns the body that sends it. `permit` has the memory for both.
+/// Encodes a long message on another thread, and returns the body that sends it. `permit` covers the message and its encoding.
 pub(crate) async fn encoded(
     flow: Flow,
     message: impl prost::Message + 'static,
@@ -55,17 +55,17 @@ pub(crate) async fn encoded(
     Ok(outgoing::whole(framed, permit))
 }
 
-/// Gets the time that reading such a response took, without the time that it waited.
+/// A callback that gets the time spent reading a response, without the time spent waiting.
 pub(crate) type OnRead = Box<dyn FnOnce(Duration) + Send>;
 
-/// A message whose lists have their memory. Each part gets its own before it is read.
+/// A response that is being sent. The memory of its lists is reserved, and each part reserves its own memory before it is read.
 pub(crate) struct LongResponse {
     sections: Sections,
     flow: Flow,
     _lists: (Permit, OpenList),
-    /// The memory of the next part, if that is the whole message.
+    /// The memory for the whole message, if that is read as a single part.
     whole: Option<Permit>,
-    /// A message of one part, which is read before its call has started, with its memory.
+    /// A message that fits into one part, with its memory. It is read before the response begins.
     short: Option<(Bytes, Permit)>,
     /// The bytes of the longest record, by which a part may exceed its size.
     record: usize,
@@ -74,9 +74,9 @@ pub(crate) struct LongResponse {
     pub(crate) on_read: Option<OnRead>,
     took: Duration,
     last_part: Duration,
-    /// What is left of the last part.
+    /// The bytes of the last part that are not sent yet.
     read: Bytes,
-    /// Runs from when a piece is handed over until the next one is asked for.
+    /// Measures the wait for the client, from handing over a piece until the next piece is requested.
     unread: Option<TimedWait>,
 }
 
@@ -143,9 +143,9 @@ impl LongResponse {
         })
     }
 
-    /// The body of a call that has this one message. If it `pads`, a message that has begun is completed after a failed read.
+    /// The body of a call with this one message. If `pads` is true and a read fails midway, the message is completed with padding before the error is sent.
     pub(crate) fn into_body(mut self, pads: bool) -> Body {
-        // A preview meets the damage before the client gets a byte.
+        // With a preview no padding is needed, because a failed read is found before the client gets a byte.
         self.pads = pads && !self.flow.wants_previews;
         match self.short.take() {
             Some((bytes, permit)) => outgoing::whole(bytes, permit),
@@ -156,14 +156,14 @@ impl LongResponse {
         }
     }
 
-    /// The pieces of the message, for a body with several.
+    /// The pieces of the message, for a body with several messages.
     pub(crate) fn into_pieces(self) -> impl Stream<Item = Result<Bytes, Status>> + Send + use<> {
         stream::try_unfold(self, |mut this| async {
             this.unread = None;
-            let piece = this.next().await.inspect_err(|_| this.note_end(Sending::Failed))?;
-            // The JSON gateway does not ask for a piece after the last one.
+            let piece = this.next().await.inspect_err(|_| this.record_end(Sending::Failed))?;
+            // The completion is recorded now, because the JSON gateway does not poll again after the last piece.
             if this.read.is_empty() && this.sections.length() == 0 && this.sections.failure.is_none() {
-                this.note_end(Sending::Complete);
+                this.record_end(Sending::Complete);
             }
             this.unread = piece.as_ref().and_then(|_| this.flow.wait_for_client());
             Ok(piece.map(|piece| (piece, this)))
@@ -171,7 +171,7 @@ impl LongResponse {
     }
 
     /// Records how the response has ended, if it is the whole body of its call.
-    fn note_end(&self, end: Sending) {
+    fn record_end(&self, end: Sending) {
         self.flow.record(|details| {
             if details.sending == Sending::Begun {
                 details.sending = end;
@@ -199,12 +199,12 @@ impl LongResponse {
             };
             self.read = outgoing::charge(self.read_part(part).await?, permit);
             self.sections.pads = self.pads;
-            // A message without a preview stays in one piece.
+            // A message that is read as one part has no preview, so it must be sent as one piece.
             if self.is_read_here && part == left {
                 return Ok(Some(std::mem::take(&mut self.read)));
             }
         }
-        // An empty rest would still own its part.
+        // The last piece is moved out and not split off, because an empty rest would keep the part's memory reserved.
         Ok(Some(if self.read.len() <= PIECE {
             std::mem::take(&mut self.read)
         } else {

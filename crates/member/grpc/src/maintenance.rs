@@ -25,7 +25,7 @@ use tonic::{Response, Status};
 use crate::messages::{RpcOutput, framed};
 use crate::{outgoing, status};
 
-/// The response of a member whose data differs from the majority's to a request for a snapshot.
+/// The error for a snapshot request to a member whose data have diverged from the majority's.
 const DIFFERING_DATA: &str = "this member's data differs from that of a majority of the members; save the \
     snapshot of another member. To save this member's data anyway, run `cairn snapshot save --force FILE`";
 
@@ -41,9 +41,9 @@ async fn hash_in_turn<T: Send + 'static>(
         let _turn = turn;
         hash()
     };
-    // Rests must not cost the client its deadline. They are at most an eighth of it.
-    let patience = call.deadline.map_or(Duration::MAX, |deadline| deadline.saturating_sub(member.now()) / 4);
-    let pace = member.backend().pace().hurry_after(patience);
+    // The hash stops throttling itself after a quarter of the remaining time, so that its pauses use at most an eighth of the client's deadline.
+    let time_allowed = call.deadline.map_or(Duration::MAX, |deadline| deadline.saturating_sub(member.now()) / 4);
+    let pace = member.backend().pace().hurry_after(time_allowed);
     server::run_in_background("maintenance", pace, work)
         .await
         .map_err(|error| Status::internal(error.to_string()))
@@ -54,14 +54,14 @@ fn admit<'a>(member: &'a Member, call: &Call) -> Result<InFlight<'a>, Status> {
     admit_call(member, call, b"", || 0).map_err(status::of)
 }
 
-/// Runs a read round, unless it is hopeless. It leaves the client time to find out why it has failed.
+/// Proves with a read round that the member reaches a quorum, if the client has requested that and there is a leader. It uses at most half of the remaining time, so that the client can still find out the cause of a failure.
 async fn confirm(member: &Member, call: &Call) -> Option<Confirmation> {
     if !call.wants_confirmation || member.raft().leader() == 0 {
         return None;
     }
     let _in_flight = admit(member, call).ok()?;
-    let patience = call.deadline.map_or(Duration::MAX, |deadline| deadline.saturating_sub(member.now()) / 2);
-    let limit = patience.min(member.config().duties.election_timeout);
+    let time_allowed = call.deadline.map_or(Duration::MAX, |deadline| deadline.saturating_sub(member.now()) / 2);
+    let limit = time_allowed.min(member.config().duties.election_timeout);
     tokio::time::timeout(limit, member.read_index()).await.ok()?.ok()?;
     let (raft, peers) = (member.raft(), member.peers());
     let leader = if raft.is_leader() { Some(peers.process()) } else { peers.process_of(raft.leader()) };
@@ -77,7 +77,7 @@ pub(crate) async fn status(member: &Member, call: &Call, _: StatusRequest) -> Re
         errors.push("etcdserver: no leader".to_owned());
     }
     for alarm in member.alarms().get(AlarmType::None.into()) {
-        // As Go prints the message of an alarm.
+        // The format is that in which Go prints an alarm's protobuf message.
         let kind = apply::Alarms::name(alarm.alarm);
         errors.push(format!("memberID:{} alarm:{kind}", alarm.member_id));
     }
@@ -109,7 +109,7 @@ pub(crate) async fn status(member: &Member, call: &Call, _: StatusRequest) -> Re
         let own = response.get_mut();
         (own.db_size, own.db_size_in_use, own.db_size_quota) = (size as i64, size as i64, quota as i64);
     }
-    // `cairn migrate cluster` recognises members of Cairn by it.
+    // `cairn migrate cluster` recognizes Cairn's members by this header.
     let version = MetadataValue::from_static(env!("CARGO_PKG_VERSION"));
     response.metadata_mut().insert("x-cairn-version", version);
     if let Some(value) = confirmation.and_then(|confirmation| confirmation.to_string().parse().ok()) {
@@ -131,9 +131,9 @@ pub(crate) async fn defragment(
 ) -> Result<DefragmentResponse, Status> {
     let _in_flight = admit(member, call)?;
     let member = Arc::clone(member);
-    // A rollback follows the success of a decompression, so that one never responds early.
+    // A defragmentation that decompresses the database never responds early, because the operator rolls back to an earlier release once it has succeeded.
     let deadline = call.deadline.filter(|_| !is_still_compressed(&member));
-    let patience = deadline.map(|deadline| deadline.saturating_sub(member.now()));
+    let time_allowed = deadline.map(|deadline| deadline.saturating_sub(member.now()));
     let pace = member.backend().pace();
     let work = move || {
         let started = Instant::now();
@@ -145,12 +145,12 @@ pub(crate) async fn defragment(
         }
         done
     };
-    // A task of its own, which goes on if its caller waits no longer.
+    // The work has a task of its own, so that it continues if the call is canceled.
     let work = tokio::spawn(server::run_in_background("defragment", pace, work));
     let failed = |error: &dyn Display| Status::internal(error.to_string());
-    // An answer shortly before the deadline: clients take a missed one for a failure.
-    let patience = patience.map_or(Duration::MAX, |patience| patience.mul_f64(0.8));
-    match tokio::time::timeout(patience, work).await {
+    // If the work lasts too long, the call succeeds shortly before its deadline, because clients treat a timeout as a failed defragmentation.
+    let time_allowed = time_allowed.map_or(Duration::MAX, |time_allowed| time_allowed.mul_f64(0.8));
+    match tokio::time::timeout(time_allowed, work).await {
         Ok(done) => {
             let done = done.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
             done.map_err(|error| failed(&error))?;
@@ -210,7 +210,7 @@ pub(crate) async fn snapshot(
     let (member, call, flow) = (Arc::clone(shared), call.clone(), Flow::of(&**shared, call, b""));
     let mut caller = LongCall::of(&*member, &call, Right::Root).map_err(status::of)?;
     let turn = flow.turn(Resource::Snapshots, 1).await?;
-    if !controllers::corruption::standing(&*member).permits(controllers::Action::SaveSnapshot)
+    if !controllers::corruption::consistency_status(&*member).permits(controllers::Action::SaveSnapshot)
         && !call.accepts_differing_data
     {
         return Err(Status::failed_precondition(DIFFERING_DATA));
@@ -222,7 +222,7 @@ pub(crate) async fn snapshot(
         caller.check_again(&*member).map_err(status::of)?;
         let Piece { bytes, remaining, version } = piece.map_err(status::backup)?;
         call.record(|details| details.bytes += bytes.len());
-        // tonic's encoder would copy each piece again as its buffer grows.
+        // The message is framed here, because tonic's encoder would copy each piece again as its buffer grows.
         framed(&SnapshotResponse { header: None, remaining_bytes: remaining, blob: bytes, version })
     });
     Ok(RpcOutput::Body(outgoing::body(responses)))

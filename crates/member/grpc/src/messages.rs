@@ -16,9 +16,9 @@ use crate::sections::{PREFIX, prefix};
 
 /// The requests of a call as protobuf, without framing.
 pub enum RequestMessages {
-    /// For a method that takes one request.
+    /// The only request of a unary or server-streaming method.
     One(Bytes),
-    /// For a method that takes a stream.
+    /// The requests of a bidirectional stream.
     Stream(BoxStream<'static, Result<Bytes, Status>>),
 }
 
@@ -30,12 +30,11 @@ pub enum ResponseMessages {
     Stream(Body),
 }
 
-/// An extension of a call that did not arrive as gRPC. Each of its responses then lies within one frame of the body, or is sent
-/// twice after [`PREVIEW`]. So the caller can read any response twice without keeping it.
+/// An extension with which a call that did not arrive as gRPC requests previews. Each of its responses then either lies within one frame of the body, or is sent twice after [`PREVIEW`]. So the caller can read any response twice without keeping it.
 #[derive(Clone, Copy)]
 pub struct WantsPreviews;
 
-/// In place of a message: the next response is sent twice.
+/// A marker in place of a message's prefix. It announces that the next response is sent twice.
 pub const PREVIEW: [u8; PREFIX] = [2, 0, 0, 0, 0];
 
 fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
@@ -69,7 +68,7 @@ pub(crate) fn framed(message: &impl Message) -> Result<Bytes, Status> {
     Ok(framed.into())
 }
 
-/// Refuses a message of more than `limit` bytes, in the words of Go's gRPC library.
+/// Refuses a message of more than `limit` bytes, with the error message of Go's gRPC library.
 pub(crate) fn check_length(length: usize, limit: usize) -> Result<(), Status> {
     if length <= limit {
         return Ok(());

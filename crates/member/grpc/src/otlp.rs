@@ -1,8 +1,6 @@
 //! Sends spans to an OpenTelemetry collector: OTLP over gRPC.
 //!
-//! The messages have only the fields that are sent. Spans leave in batches, as often as with Go's exporter. While the
-//! collector cannot be reached, one batch and the queue are kept, and later spans are lost. A batch that it does not accept is
-//! dropped, so that later ones are not blocked.
+//! The OTLP messages below declare only the fields that Cairn sends. Spans leave in batches, as often as with Go's exporter. While the collector cannot be reached, one batch and the queue are kept, and later spans are lost. A batch that the collector does not accept is dropped, so that later ones are not blocked.
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -16,8 +14,7 @@ use tonic_prost::ProstCodec;
 
 const PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 
-/// The most spans of a message, the time between two messages, and the time that the collector has to answer (the numbers
-/// of Go's exporter).
+/// The most spans in a batch. `DELAY` is the time between two batches, and `LIMIT` the timeout of the collector's response. All three are the numbers of Go's exporter.
 const BATCH: usize = 512;
 const DELAY: Duration = Duration::from_secs(5);
 const LIMIT: Duration = Duration::from_secs(10);
@@ -26,9 +23,9 @@ const LIMIT: Duration = Duration::from_secs(10);
 const TRIES: u32 = 12;
 
 /// How long a member that stops waits for the last batch.
-const LAST: Duration = Duration::from_millis(500);
+const FINAL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Sends spans on a thread of its own until `stopping`, and then those that are left.
+/// Starts a thread that sends spans until the future `stopping` completes, and then sends the remaining spans.
 pub(crate) fn start(
     address: &str,
     resource: Vec<KeyValue>,
@@ -43,7 +40,7 @@ pub(crate) fn start(
                 runtime.block_on(async {
                     // Connects with the first batch, and again after the connection was lost.
                     let collector = Grpc::new(endpoint.connect_timeout(LIMIT).connect_lazy());
-                    Exporter { collector, resource, held: Vec::new(), is_away: false, refusals: 0 }
+                    Exporter { collector, resource, held: Vec::new(), is_retrying: false, refusals: 0 }
                         .run(spans, stopping)
                         .await;
                 });
@@ -62,8 +59,8 @@ struct Exporter {
     resource: Vec<KeyValue>,
     /// The next batch.
     held: Vec<Span>,
-    /// The collector did not answer, so `held` is sent again.
-    is_away: bool,
+    /// Whether the last attempt has failed in a way that may be temporary, so that `held` is sent again.
+    is_retrying: bool,
     /// How often `held` was sent and not accepted.
     refusals: u32,
 }
@@ -81,7 +78,7 @@ impl Exporter {
                         // All senders are gone.
                         break;
                     }
-                    if self.held.len() == BATCH && !self.is_away {
+                    if self.held.len() == BATCH && !self.is_retrying {
                         self.send().await;
                     }
                 }
@@ -92,7 +89,7 @@ impl Exporter {
         while let Ok(span) = spans.try_recv() {
             self.held.push(span);
         }
-        let _ = timeout(LAST, self.send()).await;
+        let _ = timeout(FINAL_TIMEOUT, self.send()).await;
     }
 
     async fn send(&mut self) {
@@ -110,19 +107,19 @@ impl Exporter {
         // Any failure after connecting may be caused by this batch, so it counts.
         self.refusals += u32::from(failure.as_ref().is_some_and(|status| !is_unreachable(status)));
         let again = failure.as_ref().is_some_and(may_succeed_later) && self.refusals < TRIES;
-        let was_away = std::mem::replace(&mut self.is_away, again);
-        if !self.is_away {
+        let was_retrying = std::mem::replace(&mut self.is_retrying, again);
+        if !self.is_retrying {
             self.held.clear();
             self.refusals = 0;
         }
         match failure {
-            Some(status) if self.is_away && !was_away => {
+            Some(status) if self.is_retrying && !was_retrying => {
                 tracing::warn!(
                     error = status.message(),
                     "failed to send traces; keeping them until the collector is reachable"
                 );
             }
-            Some(status) if !self.is_away => {
+            Some(status) if !self.is_retrying => {
                 tracing::warn!(error = status.message(), "the collector refuses traces; they are lost");
             }
             _ => {}
@@ -137,7 +134,7 @@ impl Exporter {
     }
 }
 
-/// Whether a batch is to be sent again, by OpenTelemetry's protocol or because the connection was lost.
+/// Whether a batch should be sent again: OTLP defines the code as retryable, or the connection was lost.
 fn may_succeed_later(failure: &Status) -> bool {
     match failure.code() {
         Code::Cancelled
@@ -146,7 +143,7 @@ fn may_succeed_later(failure: &Status) -> bool {
         | Code::OutOfRange
         | Code::Unavailable
         | Code::DataLoss => true,
-        // Too much at the moment if the answer says when to come again, else too much for ever.
+        // This code is retryable only if the response has a retry delay. Without one, the batch is too large for good.
         Code::ResourceExhausted => has(failure.details(), b"google.rpc.RetryInfo"),
         // The connection was lost. A stream that the other side has reset has one of the other codes.
         Code::Unknown => failure.source().is_some(),
@@ -170,7 +167,7 @@ pub(crate) struct Export {
     pub(crate) resource_spans: Vec<ResourceSpans>,
 }
 
-/// The answer, whose fields are ignored.
+/// The collector's response, whose fields are ignored.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct Exported {}
 
@@ -302,7 +299,7 @@ impl From<i64> for Value {
     }
 }
 
-/// An attribute.
+/// A key and a value, as an attribute of a span or of the resource.
 pub(crate) fn attribute(key: &str, value: impl Into<Value>) -> KeyValue {
     KeyValue { key: key.to_owned(), value: Some(AnyValue { value: Some(value.into()) }) }
 }

@@ -1,8 +1,6 @@
 //! Response bodies whose memory is reserved until it is written to the socket.
 //!
-//! tonic encodes a whole message before it sends the first byte, and knows no budget. So a long response is a stream of
-//! encoded pieces. Each owns its reservation, which HTTP/2 releases by dropping the piece. A body is polled only as its client
-//! reads, and `transport` ends it if the budget gives that client up.
+//! tonic encodes a whole message before it sends the first byte, and knows nothing of the budget. So a long response is a stream of encoded pieces. Each piece owns its reservation, which HTTP/2 releases by dropping the piece. A body is polled only as fast as its client reads, and `transport` closes it if the budget cancels a client that has stopped reading.
 
 use admission::Permit;
 use bytes::Bytes;
@@ -16,7 +14,7 @@ use tonic::body::Body;
 /// The bytes of a piece: few enough to be in the processor's caches when the system copies them.
 pub(crate) const PIECE: usize = 64 << 10;
 
-/// A body of encoded gRPC messages. An error is its status.
+/// A body of encoded gRPC messages. An error in the stream ends the body, and becomes the status in its trailers.
 pub(crate) fn body(pieces: impl Stream<Item = Result<Bytes, Status>> + Send + 'static) -> Body {
     let frames = futures_util::stream::unfold(Some(Box::pin(pieces)), |pieces| async {
         let mut pieces = pieces?;
@@ -44,12 +42,12 @@ impl<R> AsRef<[u8]> for Charged<R> {
     }
 }
 
-/// Makes `bytes` the owner of `owner`.
+/// Returns `bytes`, with `owner` kept alive until the last slice of them is dropped.
 pub(crate) fn keeping(bytes: Bytes, owner: impl Send + 'static) -> Bytes {
     Bytes::from_owner(Charged(bytes, owner))
 }
 
-/// Makes a piece the owner of a permit, which is corrected to its size.
+/// Ties a permit to a piece, after correcting the permit to the piece's size.
 pub(crate) fn charge(piece: Bytes, mut permit: Permit) -> Bytes {
     permit.settle(piece.len());
     keeping(piece, permit)

@@ -1,8 +1,6 @@
-//! The record of a call: who calls, what it does to which keys, and how it ends.
+//! The record of a call: its client, its operations on keys, and its outcome.
 //!
-//! `service` reports to it as the call's observer. It feeds `cairn top` ([`crate::load`]), `cairn slow` ([`crate::activity`]), the
-//! authors of revisions, the trace and the access log. The log gets its line when the last reference is dropped, since the key of a canceled lock is deleted
-//! after its call has ended.
+//! `service` reports to the record, which is the call's observer. The record feeds `cairn top` ([`crate::load`]), `cairn slow` ([`crate::activity`]), the authors of revisions, the trace and the access log. The access log gets its line only when the last reference to the record is dropped, because a canceled Lock call still deletes its key afterwards.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -41,7 +39,7 @@ pub(crate) struct CallRecord {
     began: Duration,
     pub(crate) trace: Option<Trace>,
     details: Mutex<CallDetails>,
-    /// Set only if the server log needs them.
+    /// The sizes and the text of the request. They are set only if the server log needs them.
     stats: OnceLock<Box<Stats>>,
     /// Set when the call ends, if there is an access log.
     end: OnceLock<Box<CallEnd>>,
@@ -91,7 +89,7 @@ impl CallRecord {
         }
     }
 
-    /// Logs a watcher at once, since its stream may stay open for months. `refusal` says why it was not created.
+    /// Writes a new watcher to the access log at once, since its stream may stay open for months. `refusal` is the reason if the watcher was not created.
     pub(crate) fn watcher(&self, create: &WatchCreateRequest, refusal: Option<&str>) {
         self.caller.identify(&self.details().user);
         let Some(log) = self.observers().log.as_ref().filter(|log| log.level == AccessLevel::All) else {
@@ -110,7 +108,7 @@ impl CallRecord {
         });
     }
 
-    /// Counts what a stream did since the last time, in the folder of its keys if they have only one.
+    /// Counts what a stream has done since its last count. `folder` is the folder of its keys, if they are all in one.
     pub(crate) fn count(&self, folder: Option<&[u8]>, counts: Counts) {
         let details = self.details.lock();
         self.observers().load.slot(|slot| slot.add(self.who(&details.user), folder, counts));
@@ -128,11 +126,11 @@ impl CallRecord {
         });
     }
 
-    /// Counts the call once it has ended, which for a long response is when its last piece is taken.
+    /// Counts a finished call. A call with a long response is finished when its last piece has been handed over.
     fn account(&self, details: &CallDetails, code: Code, headers: Option<&HeaderMap>, took: Duration) {
         let (method, who) = (self.caller.method, self.who(&details.user));
         let is_unary = method.kind() == MethodKind::Unary;
-        // A stream lasts for as long as its client likes, and is usually canceled. A list in parts is an ordinary request.
+        // Streams and blocking calls are not timed, since they last as long as their clients like. RangeStream is timed, because it is an ordinary list in parts.
         let is_timed = is_unary && !method.blocks() || method == Method::RangeStream;
         let outcome =
             Counts::of_outcome(!matches!(code, Code::Ok | Code::Cancelled), is_timed.then_some(took));
@@ -151,7 +149,7 @@ impl CallRecord {
             if is_timed && is_unary {
                 slot.took(outcome.micros);
             }
-            // The commands that look for slow requests wait for silent members, and would find themselves.
+            // Inspect calls are left out of `cairn slow`. They wait for members that do not respond, so the command would list itself.
             if is_timed && !self.caller.is_inspection {
                 let (member, remote, began) = (self.member(), self.caller.remote, self.began);
                 let call = EndedCall { member, method, who, remote, details, began, took, code, headers };
@@ -160,7 +158,7 @@ impl CallRecord {
         });
     }
 
-    /// Who calls, as the counts have it.
+    /// The client and the method of this call, as `cairn top` counts them.
     fn who<'a>(&'a self, user: &'a str) -> Who<'a> {
         let agent = self.caller.user_agent.as_ref().map_or(&[][..], HeaderValue::as_bytes);
         let user =
@@ -178,7 +176,7 @@ impl CallRecord {
         Writer { user, address, user_agent: agent }
     }
 
-    /// An entry of the log that says who calls, and how.
+    /// An entry of the access log with only the method and the client filled in.
     fn entry(&self) -> AccessEntry<'_> {
         AccessEntry {
             method: self.caller.method.path(),
@@ -231,7 +229,7 @@ fn has_changed_keys(txn: &TxnResponse) -> bool {
     })
 }
 
-/// The text of a header; empty if it is none.
+/// The value of a header, or the empty string if it is missing or not UTF-8.
 fn text(header: &Option<HeaderValue>) -> &str {
     header.as_ref().and_then(|value| std::str::from_utf8(value.as_bytes()).ok()).unwrap_or_default()
 }
@@ -274,7 +272,7 @@ impl CallObserver for CallRecord {
                 details.times.has_proposed = true;
                 details.bytes += entry.len();
                 details.revision = reply.map_or(0, |reply| reply.revision);
-                // Requests for keys have their operations instead. The entry of a compaction may only raise a floor.
+                // The access log shows the entry's command, with two exceptions. Requests for keys are logged with their operations instead. The entry of a compaction may only raise a floor, so it would not show what the client has requested.
                 if self.is_logged()
                     && !matches!(op, Op::Put | Op::DeleteRange | Op::Txn)
                     && self.caller.method != Method::Compact
@@ -318,7 +316,7 @@ impl Observer for CallRecord {
             let status = headers.filter(|_| code != Code::Ok).and_then(Status::from_header_map);
             let error = status.map(|status| status.message().to_owned()).unwrap_or_default();
             let end = CallEnd { code, error, took };
-            // A long response keeps this record until its client has read it, which must not delay the line.
+            // The line of a long response is written now. That response keeps this record alive until its client has read it, which must not delay the line.
             match details.sending {
                 Sending::AtOnce => _ = self.end.set(Box::new(end)),
                 _ => self.log(&details, &end),
@@ -332,7 +330,7 @@ impl Observer for CallRecord {
 }
 
 impl Drop for CallRecord {
-    /// Counts a call with a long response, or writes the line of another call.
+    /// Does what `ended` has left: counts a call with a long response, or writes the access log's line for any other call.
     fn drop(&mut self) {
         if self.details.get_mut().sending != Sending::AtOnce {
             let details = self.details.lock();

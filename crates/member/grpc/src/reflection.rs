@@ -10,10 +10,10 @@ use tonic::codegen::Service as _;
 use tonic_reflection::server::Builder;
 use tower::util::BoxCloneSyncService;
 
-/// The prefix of the service's names.
+/// The prefix of the service's name in both versions.
 pub(crate) const PREFIX: &str = "grpc.reflection.";
 
-/// The longest request, in bytes: it is a name, or a few numbers.
+/// The longest request, in bytes. A valid request has only a name, or a few numbers.
 const LONGEST: usize = 64 * 1024;
 
 type Service = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, Infallible>;
@@ -40,7 +40,7 @@ impl Versions {
 }
 
 impl Reflection {
-    /// Describes everything in `proto/`.
+    /// Creates the service, which describes everything in `proto/`.
     pub(crate) fn new() -> Self {
         Self(Arc::new(LazyLock::new(Versions::new)))
     }

@@ -1,4 +1,4 @@
-//! The function of each RPC.
+//! Dispatches each RPC to the function that implements it.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::{
     cancel, cluster, inspect, kv, lease, maintenance, outgoing, status, stream_range, watch, watch_body,
 };
 
-/// Calls a function of `service` that continues after its call is canceled, if it says that it must finish.
+/// Calls a function of `service`, and lets it continue after the call is canceled if it has set `must_finish`.
 macro_rules! to_the_end {
     ($member:expr, $call:expr, $record:expr, $function:path, $request:expr) => {{
         let (member, mut call, request) = (Arc::clone($member), $call.clone(), $request);
@@ -40,7 +40,7 @@ pub(crate) async fn call(
     requests: RequestMessages,
 ) -> Result<RpcOutput, Status> {
     let (shared, member) = (&handlers.member, &*handlers.member);
-    // A write that is quickly applied and holds no memory may simply be dropped when it is canceled.
+    // Runs a put or a deletion. A write that is quickly applied and holds no memory is simply dropped when it is canceled, and any other runs to its end.
     macro_rules! kv_write {
         ($function:path, $is_short:expr) => {{
             let request = requests.into_one()?;
@@ -75,7 +75,7 @@ pub(crate) async fn call(
 /// The memory of a page while it is built: as it is read, decoded and encoded.
 const PAGE_BYTES: usize = 4 << 20;
 
-/// The memory that the method table wants reserved before an RPC starts.
+/// The memory to reserve for the response before an RPC starts, according to its entry in the method table.
 fn response_bytes(member: &server::Member, method: Method, requests: &RequestMessages) -> usize {
     match (method.response_size(), requests) {
         (ResponseSize::Short | ResponseSize::Cursor, _) => 0,
@@ -88,7 +88,7 @@ fn response_bytes(member: &server::Member, method: Method, requests: &RequestMes
     }
 }
 
-/// Waits for the memory of a response, which keeps as much of it as it needs until it is sent.
+/// Reserves `bytes` for the response, and then runs the RPC. A long response keeps as much of that memory as it needs until it is sent.
 async fn call_within(
     bytes: usize,
     handlers: &Handlers,
@@ -105,7 +105,7 @@ async fn call_within(
     })
 }
 
-/// Each RPC has a boxed future of its own, so it is compiled only here and not in the crates that await [`call`].
+/// Runs all RPCs that [`call`] does not run itself. Each RPC has a boxed future of its own, so it is compiled only here and not in the crates that await [`call`].
 ///
 /// The match has no wildcard, so an RPC without a function does not compile.
 fn call_other<'a>(
@@ -115,19 +115,19 @@ fn call_other<'a>(
     requests: RequestMessages,
 ) -> BoxFuture<'a, Result<RpcOutput, Status>> {
     let (shared, member) = (&handlers.member, &*handlers.member);
-    // The function is in `service`, and returns a message.
+    // Calls a function of `service` that returns a message.
     macro_rules! unary {
         ($host:expr, $function:path) => {
             Box::pin(async move { message($function($host, call, requests.into_one()?).await) })
         };
     }
-    // The function is in this crate, and returns a message.
+    // Calls a function of this crate that returns a message.
     macro_rules! local {
         ($host:expr, $function:path) => {
             Box::pin(async move { RpcOutput::message(&$function($host, call, requests.into_one()?).await?) })
         };
     }
-    // The function encodes its own output.
+    // Calls a function that encodes its own output.
     macro_rules! output {
         ($function:path) => {
             Box::pin(async move { $function(shared, call, requests.into_one()?).await })

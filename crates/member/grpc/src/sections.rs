@@ -1,7 +1,6 @@
-//! The encoding of a response whose records are not read yet.
+//! The encoding of a response whose records are not read yet. It is a sequence of *sections*: bytes that are already encoded, and lists of records.
 //!
-//! A record is stored as it is sent, and the index has its length. So all tags and lengths of a response are known in
-//! advance, also in nested transactions, and the records are read part by part.
+//! A record is stored in the form in which it is sent, and the index has its length. So all tags and lengths of a response are known in advance, even in nested transactions, and the records can be read part by part.
 
 use std::collections::VecDeque;
 use std::iter::Peekable;
@@ -28,13 +27,13 @@ pub(crate) const KVS: u8 = 2;
 const PREV_KVS: u8 = 3;
 const RESPONSES: u8 = 3;
 
-/// A field number that no response has.
+/// A field number that no response has. Clients skip such a field, so it can replace a record that could not be read.
 const PADDING: u8 = 15;
 
 /// The bytes before a message of this length.
 ///
 /// # Errors
-/// That of Go's gRPC library, in its words, for a message that is longer than any may be.
+/// The message is longer than [`MAX_MESSAGE`]. The error is that of Go's gRPC library.
 pub(crate) fn prefix(length: usize) -> Result<[u8; PREFIX], Status> {
     if length > MAX_MESSAGE {
         let text = format!("grpc: trying to send message larger than max ({length} vs. {MAX_MESSAGE})");
@@ -60,7 +59,7 @@ enum Section {
 pub(crate) struct Sections {
     sections: VecDeque<Section>,
     length: usize,
-    /// What a failed [`Sections::read`] had read before.
+    /// The bytes that a failed [`Sections::read`] had already read. The next call continues after them.
     begun: BytesMut,
     /// Whether padding replaces all records from a failed read on. The call must then end with `failure`.
     pub(crate) pads: bool,
@@ -116,12 +115,12 @@ impl Sections {
         Ok(Sections::encoded(prefix(self.length)?.to_vec()).then(self))
     }
 
-    /// This framed message after a preview of it.
+    /// Turns this framed message into the preview marker, followed by two copies of the message.
     pub(crate) fn with_preview(self) -> Sections {
         Sections::encoded(crate::PREVIEW.to_vec()).then(self.clone()).then(self)
     }
 
-    /// Reads and removes about the next `bytes` bytes; more if one record is longer. After a failure, the next call continues it.
+    /// Reads and removes about the next `bytes` bytes, or more if one record is longer. After a failure, the next call continues where this one stopped.
     pub(crate) fn read(&mut self, bytes: usize) -> Result<Bytes, ReadError> {
         let out = &mut self.begun;
         out.reserve(self.length.min(bytes.saturating_add(bytes / 8)).saturating_sub(out.len()));
@@ -180,7 +179,7 @@ impl Sections {
     }
 }
 
-/// Hands the lists of a response to its operations, in order.
+/// Assigns the lists of a response to its operations. Each operation that can have records is one *slot*, and the slots are numbered in the order of the operations.
 struct Slots<'a> {
     lists: Peekable<std::slice::Iter<'a, (usize, Arc<RecordList>)>>,
     next: usize,

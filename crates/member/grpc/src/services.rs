@@ -1,4 +1,4 @@
-//! The steps that every call takes, whether it arrives as gRPC or through the JSON gateway.
+//! The steps that every call passes, whether it arrives as gRPC or through the JSON gateway: it is counted, checked and admitted, its request is read, and its function is called.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -52,13 +52,13 @@ struct IncomingRpc<'a> {
     began: Instant,
     deadline: Option<Instant>,
     is_backlogged: bool,
-    /// None once it is being read.
+    /// The requests, until `dispatch` moves them out to read them.
     input: Option<RpcInput>,
 }
 
 enum RpcInput {
     Grpc(transport::RequestBody),
-    /// With the memory that the JSON gateway has reserved.
+    /// Messages from the JSON gateway, with the memory that it has reserved for them.
     Messages(RequestMessages, Option<RequestMemory>),
 }
 
@@ -104,7 +104,7 @@ impl Services {
         }
     }
 
-    /// Serves a gRPC call. `connection` describes the client's connection, and runs only for new metadata.
+    /// Serves a gRPC call. `connection` returns the description of the client's connection. It is called only the first time that the connection sends this metadata.
     pub fn call_grpc(
         &self,
         request: GrpcRequest,
@@ -118,7 +118,7 @@ impl Services {
         serve_grpc(request)
     }
 
-    /// Ends streams that require a leader when there is none for too long. Runs until the member stops.
+    /// Closes the streams that require a leader, whenever the member has had no leader for too long. Runs until the member stops.
     pub async fn monitor_leader(self) {
         self.0.leader.clone().monitor(Arc::clone(&self.0.member)).await;
     }
@@ -154,7 +154,7 @@ impl Services {
     }
 }
 
-/// What the head of a gRPC request leads to.
+/// Whether the path of a gRPC request is in the method table. The result is cached with the request's headers.
 enum Route {
     Listed(Arc<Caller>),
     Unlisted(Arc<Handlers>),
@@ -221,7 +221,7 @@ impl Handlers {
         if caller.wants_gzip {
             response.headers_mut().insert("grpc-encoding", HeaderValue::from_static("gzip"));
         }
-        // The span of a unary call ends with its record.
+        // Only the span of a stream ends here. That of a unary call ends in its record.
         if let Some(trace) = record.trace.as_ref().filter(|_| method.kind() != MethodKind::Unary) {
             trace.end(code_in(response.headers()) as i64);
         }
@@ -271,7 +271,7 @@ impl Handlers {
         }
         let find_keys = self.observers.log.as_ref().and_then(|_| named_keys::finder(call.method));
         let admitted = match service::access::admit(member, call).await.map_err(status::of) {
-            // A refused request is read only for the access log.
+            // A refusal is returned at once, unless the access log needs the request's keys. The request is then read first.
             Err(refusal) if find_keys.is_none() => return Err(refusal),
             admitted => admitted,
         };
@@ -306,7 +306,7 @@ impl Handlers {
             RpcInput::Grpc(body) if call.method.kind() == MethodKind::BidiStream => {
                 Requests::new(body, encoding, limit)?.into_stream(member, call.method, connection)?
             }
-            // The JSON gateway has a buffer of its own.
+            // Nothing is reserved here, because the JSON gateway has reserved a buffer for its stream.
             RpcInput::Messages(RequestMessages::Stream(stream), _) => {
                 let checked =
                     move |message: Bytes| messages::check_length(message.len(), limit).map(|()| message);
@@ -358,9 +358,9 @@ fn success(mut headers: HeaderMap, body: Body) -> http::Response<Body> {
 mod tests {
     use super::*;
 
-    /// Each call copies these, some of them several times. Box what only rare calls need.
+    /// Each call copies these values, some of them several times. Box what only rare calls need.
     #[test]
-    fn what_every_call_moves_stays_small() {
+    fn the_futures_and_values_of_a_call_stay_small() {
         fn future_size<F>(_: fn(GrpcRequest) -> F) -> usize {
             size_of::<F>()
         }

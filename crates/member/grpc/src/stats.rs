@@ -1,5 +1,4 @@
-//! What the log says about a slow call besides its time. `record` keeps it if the call is slow already or the
-//! log has the level debug.
+//! The counts, sizes and text of a request, which the server log shows for a slow call. `record` computes them only if the call is already slow, or the log level is debug.
 
 use api::etcdserverpb::{InternalRaftRequest, RangeRequest, TxnRequest};
 use api::loggable;
@@ -7,20 +6,20 @@ use apply::Body;
 use prost::Message as _;
 use transport::calls::{Stats, length};
 
-/// Those of an entry of the log. None for requests that etcd does not count.
-pub(crate) fn of_entry(data: &[u8], answer: Option<&Body>) -> Option<Stats> {
+/// The statistics of a proposed request, from its entry in the Raft log. Returns None for requests that etcd has no statistics for.
+pub(crate) fn of_entry(data: &[u8], response: Option<&Body>) -> Option<Stats> {
     let request = InternalRaftRequest::decode(data).ok()?;
-    let response_size = answer.map_or(0, |body| length(body.size()));
+    let response_size = response.map_or(0, |body| length(body.size()));
     let (request_count, request_size, response_count, content) = if let Some(put) = &request.put {
         (1, put.encoded_len(), 0, loggable::put(put))
     } else if let Some(delete) = &request.delete_range {
-        let deleted = match answer.map(Body::outline) {
-            Some(Body::DeleteRange(answer)) => answer.deleted,
+        let deleted = match response.map(Body::outline) {
+            Some(Body::DeleteRange(response)) => response.deleted,
             _ => 0,
         };
         (0, delete.encoded_len(), deleted, loggable::delete_range(delete))
     } else if let Some(txn) = &request.txn {
-        return Some(of_txn(txn, answer));
+        return Some(of_txn(txn, response));
     } else {
         return None;
     };
@@ -28,9 +27,9 @@ pub(crate) fn of_entry(data: &[u8], answer: Option<&Body>) -> Option<Stats> {
     Some(Stats { request_count, request_size, response_count, response_size, content })
 }
 
-/// Those of a range. `answer` is the count of keys and the bytes of the answer.
-pub(crate) fn of_range(request: &RangeRequest, answer: Option<(i64, usize)>) -> Stats {
-    let (response_count, response_size) = answer.unwrap_or_default();
+/// The statistics of a range. `response` has the number of keys and the bytes of the response.
+pub(crate) fn of_range(request: &RangeRequest, response: Option<(i64, usize)>) -> Stats {
+    let (response_count, response_size) = response.unwrap_or_default();
     Stats {
         request_count: 0,
         request_size: length(request.encoded_len()),
@@ -40,17 +39,17 @@ pub(crate) fn of_range(request: &RangeRequest, answer: Option<(i64, usize)>) -> 
     }
 }
 
-/// Those of a transaction.
-pub(crate) fn of_txn(request: &TxnRequest, answer: Option<&Body>) -> Stats {
-    let branch = match answer.map(Body::outline) {
-        Some(Body::Txn(answer)) if answer.succeeded => &request.success,
+/// The statistics of a transaction.
+pub(crate) fn of_txn(request: &TxnRequest, response: Option<&Body>) -> Stats {
+    let branch = match response.map(Body::outline) {
+        Some(Body::Txn(response)) if response.succeeded => &request.success,
         _ => &request.failure,
     };
     Stats {
         request_count: length(branch.len()),
         request_size: length(branch.iter().map(prost::Message::encoded_len).sum()),
         response_count: 0,
-        response_size: answer.map_or(0, |answer| length(answer.size())),
+        response_size: response.map_or(0, |response| length(response.size())),
         content: loggable::txn(request),
     }
 }

@@ -1,15 +1,15 @@
-//! Turns errors into gRPC statuses. No other module does.
+//! Turns the errors of other crates into gRPC statuses.
 
 use api::error::Error as Etcd;
 use server::{ChangeError, DowngradeError, Error, SaveError};
 use tonic::{Code, Status};
 
-/// A failed request.
+/// The status of a failed request.
 pub(crate) fn of(error: impl Into<service::Error>) -> Status {
     let error = error.into();
     let (code, text) = error.client_error();
     let mut status = Status::new(Code::from_i32(code.number()), text);
-    if let Some(reason) = error.reason_to_move()
+    if let Some(reason) = error.reason_for_retry_elsewhere()
         && let Ok(reason) = reason.parse()
     {
         status.metadata_mut().insert(api::error::REASON_HEADER, reason);
@@ -17,17 +17,17 @@ pub(crate) fn of(error: impl Into<service::Error>) -> Status {
     status
 }
 
-/// A row of etcd's error table.
+/// The status of an error in etcd's error table.
 pub(crate) fn etcd(error: Etcd) -> Status {
     error.into()
 }
 
-/// A failure of this member.
+/// The status of a failure of this member.
 pub(crate) fn server(error: Error) -> Status {
     of(error)
 }
 
-/// A failed change of the members.
+/// The status of a failed membership change.
 pub(crate) fn change(error: ChangeError) -> Status {
     match error {
         ChangeError::Failed(error) => server(error),
@@ -39,11 +39,11 @@ pub(crate) fn change(error: ChangeError) -> Status {
         ChangeError::Disputed | ChangeError::LearnerUpdateSplits => {
             Status::failed_precondition(error.to_string())
         }
-        ChangeError::Unforeseen(words) => Status::unknown(words),
+        ChangeError::Unforeseen(message) => Status::unknown(message),
     }
 }
 
-/// A downgrade that could not be begun or canceled.
+/// The status of a downgrade that could not be begun or canceled.
 pub(crate) fn downgrade(error: DowngradeError) -> Status {
     etcd(match error {
         DowngradeError::Format => Etcd::WrongDowngradeVersionFormat,
@@ -55,12 +55,12 @@ pub(crate) fn downgrade(error: DowngradeError) -> Status {
     })
 }
 
-/// A failed or incomplete backup.
-pub(crate) fn backup(SaveError::Failed(words): SaveError) -> Status {
-    Status::unknown(words)
+/// The status of a failed or incomplete snapshot.
+pub(crate) fn backup(SaveError::Failed(message): SaveError) -> Status {
+    Status::unknown(message)
 }
 
-/// A failed read of the store.
+/// The status of a failed read of the store.
 pub(crate) fn store(error: mvcc::ReadError) -> Status {
     of(error)
 }

@@ -22,7 +22,7 @@ use crate::{outgoing, status};
 /// The number of the field `range_response` of a `RangeStreamResponse`.
 const RANGE_RESPONSE: u8 = 1;
 
-/// Keys in the first chunk (etcd's number): few, so that it arrives soon.
+/// The number of keys in the first chunk (etcd's number). It is small, so that the chunk arrives soon.
 const FIRST_CHUNK: i64 = 10;
 
 /// The state of a stream between two chunks.
@@ -95,13 +95,12 @@ impl Progress {
     }
 }
 
-/// A chunk continues after the last key of the one before it, so a list in any other order is one chunk.
+/// Whether a list can be split into chunks. Each chunk continues after the last key of the previous one, so the list must be sorted by key.
 fn is_divisible(request: &RangeRequest) -> bool {
     request.sort_target() == SortTarget::Key
 }
 
-/// Drops the last keys of a chunk that is more than twice as large as it should be. They are selected again for the next
-/// chunk. False if there was nothing to drop.
+/// Drops the last keys of a chunk that is more than twice as large as it should be. They are selected again for the next chunk. Returns false if nothing was dropped.
 fn shorten(chunk: &mut Selected, target: usize) -> bool {
     if chunk.records.bytes() <= target.saturating_mul(2) {
         return false;
@@ -113,7 +112,7 @@ fn shorten(chunk: &mut Selected, target: usize) -> bool {
     is_shorter
 }
 
-/// The first key behind `key`.
+/// The smallest key that is greater than `key`.
 fn after(key: &Bytes) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);

@@ -1,8 +1,6 @@
 //! Traces of calls for an OpenTelemetry collector, with `--enable-distributed-tracing`.
 //!
-//! A call is a span. Its parent is the client's span (`traceparent`), which also decides whether the call is traced.
-//! Without one, a share of the calls is traced at random, by the rate in the flags. A child span describes the operation,
-//! with the end of each step. Calls that are not traced cost nothing.
+//! Each call is a span. Its parent is the client's span (the header `traceparent`), which also decides whether the call is traced. Calls without a parent are traced at random, at the sampling rate from the flags. A child span describes the operation, with an event at the end of each step. Calls that are not traced cost nothing.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -17,8 +15,8 @@ use tokio::sync::mpsc::{Sender, channel};
 use crate::otlp::{self, Event, KeyValue, Span, SpanStatus, attribute};
 use transport::calls::length;
 
-/// Spans that wait to be sent at most; more are dropped (the number of Go's exporter).
-const WAITING: usize = 2048;
+/// The most spans that may wait to be sent (the number of Go's exporter). Further spans are dropped.
+const MAX_QUEUED_SPANS: usize = 2048;
 
 /// Sampling rates are parts of a million.
 const MILLION: u128 = 1_000_000;
@@ -27,22 +25,22 @@ const MILLION: u128 = 1_000_000;
 #[derive(Clone)]
 pub(crate) struct Tracer {
     spans: Sender<Span>,
-    /// A call is traced if 63 bits of its trace's id are a number below this.
-    below: u64,
+    /// A call without a parent is traced if 63 random bits of its trace ID are below this threshold.
+    sampling_threshold: u64,
 }
 
 impl Tracer {
-    /// A tracer, if the flags ask for traces.
+    /// Creates a tracer, if tracing is enabled.
     pub(crate) fn new(member: &Arc<Member>) -> Option<Self> {
         let settings = member.config().traces.as_ref()?;
-        let (spans, queue) = channel(WAITING);
+        let (spans, queue) = channel(MAX_QUEUED_SPANS);
         let mut resource = vec![attribute("service.name", settings.service_name.as_str())];
         if !settings.instance_id.is_empty() {
             resource.push(attribute("service.instance.id", settings.instance_id.as_str()));
         }
         let member = Arc::clone(member);
         otlp::start(&settings.address, resource, queue, async move { member.stopping().await });
-        Some(Self { spans, below: threshold(settings.per_million) })
+        Some(Self { spans, sampling_threshold: threshold(settings.per_million) })
     }
 
     /// Begins the span of a call, if it is to be traced.
@@ -52,11 +50,11 @@ impl Tracer {
             Some(Parent { sampled: false, .. }) => return None,
             Some(Parent { trace, span, .. }) => (trace, span),
             None => {
-                if self.below == 0 {
+                if self.sampling_threshold == 0 {
                     return None;
                 }
                 let trace = u128::from(random_id()) << 64 | u128::from(random_id());
-                if (trace as u64) >> 1 >= self.below {
+                if (trace as u64) >> 1 >= self.sampling_threshold {
                     return None;
                 }
                 (trace, 0)
@@ -76,12 +74,12 @@ impl Tracer {
     }
 }
 
-/// A random ID, or half of one. W3C forbids an ID of zeros.
+/// A random span ID, or half of a trace ID. It is never 0, which W3C forbids.
 fn random_id() -> u64 {
     getrandom::u64().expect("the system has random numbers").max(1)
 }
 
-/// So many parts of a million, as a share of 2⁶³.
+/// Scales a sampling rate from parts of a million to parts of 2⁶³.
 fn threshold(per_million: u32) -> u64 {
     (u128::from(per_million).min(MILLION) * (1 << 63) / MILLION) as u64
 }
@@ -93,7 +91,7 @@ pub(crate) struct Trace(Arc<TracedCall>);
 struct TracedCall {
     tracer: Tracer,
     trace: u128,
-    /// 0 if there is none.
+    /// The ID of the client's span, or 0 if there is none.
     parent: u64,
     span: u64,
     /// The service and the method.
@@ -113,7 +111,7 @@ impl Trace {
             attribute("rpc.method", method),
             attribute("rpc.grpc.status_code", code),
         ];
-        // By OpenTelemetry's rules for servers, a client's mistake is no error.
+        // By OpenTelemetry's rules for servers, only these codes are errors: Unknown, DeadlineExceeded, Unimplemented, Internal, Unavailable and DataLoss.
         let failed = matches!(code, 2 | 4 | 12..=15);
         let span = call.span(call.span, call.parent, &call.name, call.began, Instant::now());
         let status = failed.then(|| SpanStatus { code: SpanStatus::ERROR, ..SpanStatus::default() });
@@ -246,7 +244,7 @@ struct Parent {
 }
 
 impl Parent {
-    /// None if it is malformed.
+    /// Parses the header. Returns None if it is malformed.
     fn read(text: &str) -> Option<Self> {
         let mut parts = text.split('-');
         let mut hex = |digits: usize| {
@@ -297,7 +295,7 @@ mod tests {
 
     fn tracer(per_million: u32) -> (Tracer, tokio::sync::mpsc::Receiver<Span>) {
         let (spans, queue) = channel(8);
-        (Tracer { spans, below: threshold(per_million) }, queue)
+        (Tracer { spans, sampling_threshold: threshold(per_million) }, queue)
     }
 
     fn headers(parent: &str) -> HeaderMap {

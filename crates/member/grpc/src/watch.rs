@@ -1,4 +1,4 @@
-//! The Watch service: one stream's requests in, the frames of its watchers out.
+//! The Watch service: handles the requests of one stream, and yields its *frames*, each of which is one `WatchResponse`. The watchers are in the *hub* of a shard, which queues their frames. A watcher that is behind catches up in *steps*, each of which reads some history. `watch_body` encodes the frames.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,14 +22,13 @@ use crate::record::CallRecord;
 use crate::status;
 use transport::calls::Messages;
 
-/// The requests and responses of a stream that are handled before the other tasks of its thread run.
+/// How many requests and responses of a stream are handled before it yields to the other tasks of its thread.
 const MESSAGES_PER_TURN: usize = 256;
 
 /// The most events that are sent before `cairn top` learns of them.
 const EVENTS_PER_COUNT: u64 = 256;
 
-/// Both directions of a stream. When the connection has room for an answer, the client's requests are read first, and then
-/// the next frame is sent. So no requests are read from a client that does not read its answers.
+/// Both directions of a stream. When the connection has room for a response, the client's requests are read first, and then the next frame is sent. So no requests are read from a client that does not read its responses.
 pub(crate) struct WatchFrames {
     member: Arc<Member>,
     call: Call,
@@ -46,7 +45,7 @@ pub(crate) struct WatchFrames {
     cut: Option<Arc<server::controls::WatchCut>>,
     messages: Messages,
     /// The last response, and when it was returned. It counts as sent when the next one is polled for.
-    leaving: Option<(Instant, Kind)>,
+    last_sent: Option<(Instant, Kind)>,
     /// The requests and responses since the other tasks last ran.
     handled: usize,
 }
@@ -54,10 +53,10 @@ pub(crate) struct WatchFrames {
 /// The folder that `cairn top` counts the events of a stream in.
 #[derive(PartialEq, Eq)]
 enum WatchedFolder {
-    /// There was no watcher yet.
+    /// The stream has had no watcher yet.
     None,
     One(Box<[u8]>),
-    /// The folder of an event must be found from its key.
+    /// The watchers span several folders, so the folder of an event must be found from its key.
     Several,
 }
 
@@ -80,11 +79,11 @@ impl WatchedFolder {
 /// The kind of a response, for metrics.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    /// The number of events.
+    /// A response with this many events.
     Events(u32),
-    /// The revision that one or all watchers have reached.
+    /// A progress notification, with the revision that one or all watchers have reached.
     Progress,
-    /// The creation or the end of a watcher.
+    /// The creation or the cancellation of a watcher.
     Control,
 }
 
@@ -119,7 +118,7 @@ pub(crate) fn frames(
         requests: Some(requests),
         memory: admission::Permit::default(),
         messages,
-        leaving: None,
+        last_sent: None,
         handled: 0,
     }
 }
@@ -127,7 +126,7 @@ pub(crate) fn frames(
 /// What a stream has for its client.
 pub(crate) enum Next {
     Frame(Frame),
-    /// The next frame needs a step through history, which was not permitted.
+    /// The next frame needs a step through history, for which the caller must first reserve memory.
     NeedsHistory,
     /// The next frame needs a step through history on another thread.
     NeedsStep(DeferredStep),
@@ -138,7 +137,7 @@ pub(crate) enum Next {
 }
 
 impl WatchFrames {
-    /// The stream in the memory budget.
+    /// The flow through which this stream reserves memory in the budget.
     pub(crate) fn flow(&self) -> Flow {
         Flow::of(&*self.member, &self.call, b"").started()
     }
@@ -178,11 +177,11 @@ impl WatchFrames {
 
     /// Measures how long the last response took to send. `next` is the kind of the one that follows.
     fn measure_last(&mut self, next: Option<Kind>) {
-        if next.is_none() && self.leaving.is_none() {
+        if next.is_none() && self.last_sent.is_none() {
             return;
         }
         let now = Instant::now();
-        let Some((since, kind)) = std::mem::replace(&mut self.leaving, next.map(|kind| (now, kind))) else {
+        let Some((since, kind)) = std::mem::replace(&mut self.last_sent, next.map(|kind| (now, kind))) else {
             return;
         };
         let (metrics, took) = (self.member.metrics(), now - since);
@@ -196,14 +195,14 @@ impl WatchFrames {
         }
     }
 
-    /// Notes the events of a response for `cairn top`.
-    fn note_events(&mut self, frame: &Frame) {
+    /// Counts the events of a response for `cairn top`.
+    fn count_events(&mut self, frame: &Frame) {
         if frame.events() > 0 {
             self.uncounted.events += frame.events() as u64;
             self.uncounted.bytes += frame.encoded_len() as u64;
             self.record.count_keys(frame, self.folder.only().is_some());
         }
-        // A stream that is always busy would otherwise never be counted.
+        // Events are normally counted when the stream becomes idle, which a busy stream never does.
         if self.uncounted.events >= EVENTS_PER_COUNT {
             self.count();
         }
@@ -217,7 +216,7 @@ impl WatchFrames {
         }
     }
 
-    /// Notes a new watcher.
+    /// Records a new watcher for `cairn top` and the access log.
     fn created(&mut self, create: &WatchCreateRequest, refusal: Option<&str>) {
         let folder = WatchedFolder::of(create);
         if self.folder == WatchedFolder::None {
@@ -290,7 +289,7 @@ impl WatchFrames {
         };
         self.measure_last(frame);
         if let Poll::Ready(Some(frame)) = &next {
-            self.note_events(frame);
+            self.count_events(frame);
         }
         match next {
             Poll::Ready(Some(frame)) => {

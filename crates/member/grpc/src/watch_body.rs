@@ -1,11 +1,8 @@
-//! Encodes the frames of a watch stream in pieces, within the memory budget.
+//! Encodes the frames of a watch stream in pieces, within the memory budget. A *frame* here is one `WatchResponse`, unless it is called an HTTP/2 frame. A watcher that is behind catches up in *steps*, each of which reads some history.
 //!
-//! Short frames are gathered into one piece, and a long one is split. Each response of a piece begins an HTTP/2 frame, since some
-//! clients read only one response from a frame, unless the stream is behind or crowded. New events are in memory already, so only each piece
-//! is reserved. A step through history reads more, so a stream reserves it first: a long step if the budget has memory to spare,
-//! and otherwise a short one. A step that would wait for the disk is read on another thread. So is a revision that is too long for a
-//! step, which reserves its own size. A stream
-//! that waits for memory loses no event: its watchers fall behind, and read history later.
+//! Short frames are gathered into one piece, and a long frame is split. Each response in a piece begins a new HTTP/2 frame, because some clients read only one response from each. Responses share HTTP/2 frames only on a stream that is behind or [crowded](CROWDED).
+//!
+//! New events are already in memory, so only their pieces are reserved. A step reads more, so the stream first reserves memory for it: for a long step if the budget has memory to spare, and otherwise for a short one. A step that would wait for the disk runs on another thread. A revision that is too long for a step is also read there, and reserves its own size. A stream that waits for memory loses no event: its watchers fall behind, and read history later.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,26 +23,25 @@ use crate::watch::{Next, WatchFrames};
 /// The memory of a long step through history: its events, and their encoding or previous values.
 const LONG_STEP: usize = 3 << 20;
 
-/// The part of its memory that the events of a step may occupy.
+/// The events of a step may occupy its reserved memory divided by this number.
 const STEP_SHARE: usize = 2;
 
-/// The capacity for the starts of frames that an idle stream keeps.
+/// The capacity of [`Encoder::starts`] that an idle stream keeps.
 const MAX_IDLE_STARTS: usize = 16;
 
-/// A stream with more watchers and waiting responses is crowded. Rust's h2 closes a connection on which about ten thousand short
-/// frames are unread, and one burst on such a stream can make that many.
+/// A stream is *crowded* if its watchers and waiting responses together exceed this number. Rust's h2 client closes a connection with about ten thousand unread short HTTP/2 frames, and one burst on a crowded stream can make that many.
 const CROWDED: usize = 1_024;
 
-/// So many responses at once share their frames on a crowded stream.
+/// The number of simultaneous responses from which they share HTTP/2 frames on a crowded stream.
 const BURST: usize = 32;
 
-/// A piece that fills an HTTP/2 frame takes no further response, since growing it would copy it.
+/// The size at which a piece fills an HTTP/2 frame. It then gets no further response, since growing it would copy it.
 const FULL_PIECE: usize = 16 << 10;
 
-/// The longest piece while memory is short. It fits into the allowance, and a stream that waits holds no more.
+/// The longest piece while memory is short. It fits into the connection's allowance, so a stream that waits holds no more than that.
 const SHORT_PIECE: usize = 8 << 10;
 
-/// After so many bytes the other tasks of the thread run.
+/// After sending this many bytes, a stream yields to the other tasks of its thread.
 const BYTES_PER_TURN: usize = 256 << 10;
 
 /// The work of a busy stream between two pauses, in keys visited.
@@ -76,15 +72,15 @@ pub(crate) fn body(member: &Arc<Member>, frames: WatchFrames) -> Body {
 struct Encoder {
     store: mvcc::Store,
     frames: WatchFrames,
-    /// For reservations that need no waiting. One that waits also needs the user, who is known later.
+    /// The flow for reservations that need no waiting. A reservation that waits gets a new flow, because it needs the user, who is identified only later.
     flow: Flow,
     step: Option<Step>,
-    /// What is left of a long frame, and of its last piece.
+    /// The unread pieces of a long frame. `rest` has the unsent bytes of the last piece that was read.
     long: Option<Pieces>,
     rest: Bytes,
     /// The frame whose preview is being sent.
     previewed: Option<Box<Frame>>,
-    /// What is left of the last reserved piece, where its further HTTP/2 frames start, and the bytes that were taken from it.
+    /// The unsent bytes of the last reserved piece. `starts` has the offsets at which its further HTTP/2 frames begin, and `taken` counts its bytes that were sent.
     ready: Bytes,
     starts: VecDeque<usize>,
     taken: usize,
@@ -97,18 +93,18 @@ struct Encoder {
 /// The memory for events from history.
 struct Step {
     _permit: Permit,
-    /// The bytes that may be sent within it before the next step needs new memory.
+    /// The bytes that may still be sent under this reservation, before the next step needs a new one.
     left: usize,
 }
 
 enum Pause {
     Yield,
-    /// The stream is behind, and has sent all.
+    /// The stream is behind, but has sent all its frames. It waits briefly, to gather more events.
     ForEvents,
     ForStep,
     ForDeferredStep(DeferredStep),
     ForMeasurement(Measurement),
-    /// The next piece of a long frame allocates so many bytes.
+    /// The next piece of a long frame needs this many bytes.
     ForPiece(usize),
     /// A short frame whose previous values may be on the disk.
     ForFrame(Box<Frame>),
@@ -127,7 +123,7 @@ fn unreadable(error: HistoryError) -> Status {
 
 impl Encoder {
     async fn next(&mut self) -> Result<Bytes, Status> {
-        self.lag.asked();
+        self.lag.polled();
         if self.ready.is_empty() {
             if self.lag.falls_behind(|| self.frames.hub(|hub, stream| hub.waiting(stream))) {
                 self.frames.hub(|hub, stream| hub.set_behind(stream, true));
@@ -137,7 +133,7 @@ impl Encoder {
                 self.starts.clear();
             }
             self.taken = 0;
-            self.lag.given();
+            self.lag.responded();
         }
         Ok(self.take_ready())
     }
@@ -193,7 +189,7 @@ impl Encoder {
         let length = self.starts.pop_front().map_or(self.ready.len(), |start| start - self.taken);
         self.taken += length;
         self.count(length);
-        // An empty rest would still own the piece.
+        // The last bytes are moved out and not split off, because an empty rest would keep the piece's memory reserved.
         if length == self.ready.len() { std::mem::take(&mut self.ready) } else { self.ready.split_to(length) }
     }
 
@@ -235,7 +231,7 @@ impl Encoder {
         Ok(())
     }
 
-    /// Returns the memory that the events of the step may occupy.
+    /// Reserves the memory for a step, and returns how much of it the events may occupy.
     async fn reserve_step(&mut self) -> Result<usize, Status> {
         self.step = None;
         let (mut permit, size) = match self.flow.try_spare(Resource::Responses, LONG_STEP) {
@@ -274,7 +270,7 @@ impl Encoder {
             .map_err(crate::status::of)?;
         let cost = cost.map_err(unreadable)?;
         let mut permit = flow.reserve(Resource::Responses, cost.memory, 0).await?;
-        // The first pass is paid for here too, since its cost was not known.
+        // The cost is doubled to cover the measuring pass too, whose cost was not known when it ran.
         let (chunk, long) =
             flow.read(2 * cost.keys, move || (long.read(&store), long)).await.map_err(crate::status::of)?;
         permit.settle(cost.memory);
@@ -353,7 +349,7 @@ impl Encoder {
         Poll::Ready(Ok(()))
     }
 
-    /// Appends a short frame that is in memory, or the length of another one.
+    /// Appends the length prefix of a frame. A short frame that is in memory is appended too, and any other is stored in `long`.
     fn begin(&mut self, frame: Frame, piece: &mut Vec<u8>, limit: usize) -> Result<(), Status> {
         let length = frame.encoded_len();
         let prefix = crate::sections::prefix(length)?;

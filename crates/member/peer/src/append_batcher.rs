@@ -1,20 +1,14 @@
-//! Delays appends, so that several leave as one.
+//! Delays appends to a follower, so that several are sent as one message.
 //!
-//! A leader sends new entries at once, and then another append with the commit index. Under load more entries follow
-//! within a moment, and each append costs the follower a wake-up, a sync and a response. So an append may wait for the next
-//! one, for [`MAX_DELAY`] at most, and is joined with it. This happens only if the last two appends with entries were
-//! [`MAX_GAP`] apart or less: an idle cluster's followers and their watchers see every change without delay. And only if
+//! A leader sends new entries at once, and then another append with the commit index. Under load more entries follow within milliseconds, and each append costs the follower a wake-up, a sync and a response. So an append may wait for the next one, for [`MAX_DELAY`] at most, and is merged with it. This happens only if the last two appends with entries were [`MAX_GAP`] apart or less, so an idle cluster's followers and their watchers see every change without delay. In addition, one of these must hold:
 //!
-//! - a quorum exists without this peer (`raft::Raft::can_defer_append`), and the entries are not the peer's own proposals
-//!   ([`AppendBatcher::note_proposal`]);
-//! - or the append has no entries, and the peer does not wait for its commit index: that covers no new proposal of its own,
-//!   and no read of its needs it.
+//! - A quorum exists without this peer (`raft::Raft::can_defer_append`), and the entries are not the peer's own proposals
+//!   ([`AppendBatcher::note_proposal`]).
+//! - The append has no entries, and the peer does not wait for its commit index, either for a proposal or for a read.
 //!
-//! An announcement of what the leader has synced (`raft::Body::announced`) takes the place of an append without entries, and waits
-//! like one.
+//! An *announcement* of the index that the leader has synced (`raft::Body::announced`) replaces an append without entries, and is delayed in the same way.
 //!
-//! Raft allows this, since messages may be late, and an append without news may be lost. Appends keep their order, or the
-//! peer would reject them.
+//! Raft allows these delays, since messages may be late, and an append without new entries may be lost. Appends keep their order, or the peer would reject them.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -24,7 +18,7 @@ use raft::{Body, Index, Message};
 /// The longest delay of an append.
 pub(crate) const MAX_DELAY: Duration = Duration::from_millis(4);
 
-/// The time between two appends with entries within which another one is expected.
+/// If the last two appends with entries were at most this far apart, another one is expected soon.
 const MAX_GAP: Duration = Duration::from_millis(2);
 
 // An append waits for long enough to be joined with the expected one.
@@ -37,7 +31,7 @@ pub struct AppendBatcher {
     waiting: Option<(Message, Instant)>,
     /// The delayed announcement, and the end of its delay.
     announcement: Option<(Message, Instant)>,
-    /// The time of the last append with entries, and the time between the last two.
+    /// The time of the last append with entries. `apart` is the time between the last two.
     entries: Option<Instant>,
     apart: Option<Duration>,
     /// True if the peer has made a proposal whose entry was not sent to it yet.
@@ -49,8 +43,7 @@ pub struct AppendBatcher {
 }
 
 impl AppendBatcher {
-    /// Takes a message for the peer, and adds to `ready` what must be sent now: nothing if it is delayed, else this
-    /// message, after the delayed one if there is one. `can_defer`: a quorum exists without this peer.
+    /// Accepts a message for the peer, and adds to `ready` what must be sent now: nothing if the message is delayed, or else the message, after any delayed one. `can_defer` is true if a quorum exists without this peer.
     pub fn add(&mut self, message: Message, can_defer: bool, now: Instant, ready: &mut Vec<Message>) {
         if let Some(index) = message.body.announced() {
             let until = self.announcement.take().map_or(now + MAX_DELAY, |(_, until)| until);
@@ -100,11 +93,11 @@ impl AppendBatcher {
         self.send(message, ready);
     }
 
-    /// Notes an append with entries up to `last`. True if it may be delayed.
+    /// Records an append with entries up to `last`. Returns true if it may be delayed.
     fn note_entries(&mut self, last: Index, now: Instant) -> bool {
         self.apart = self.entries.map(|before| now.saturating_duration_since(before));
         self.entries = Some(now);
-        // These entries contain the peer's proposal, or that one follows soon.
+        // These entries contain the peer's proposal, or the proposal follows soon.
         let has_own = std::mem::take(&mut self.has_proposed);
         if has_own {
             self.awaited.push_back(last);
@@ -112,7 +105,7 @@ impl AppendBatcher {
         !has_own && self.expects_more()
     }
 
-    /// Notes that the peer has made a proposal, whose client waits there.
+    /// Records that the peer has forwarded a proposal, whose client waits on that peer.
     pub fn note_proposal(&mut self) {
         self.has_proposed = true;
     }
@@ -158,7 +151,7 @@ impl AppendBatcher {
     }
 }
 
-/// Joins an append with the next one, or returns that one if it does not continue the first.
+/// Merges `next` into the append `first`. Returns `next` unchanged if it does not continue `first`.
 fn merge(first: &mut Message, next: Message) -> Option<Message> {
     let (Body::Append { prev_index, entries, commit, .. }, Body::Append { prev_index: after, .. }) =
         (&mut first.body, &next.body)
@@ -328,15 +321,15 @@ mod tests {
     #[test]
     fn commits_that_a_read_needs_are_not_deferred() {
         let (mut batcher, now) = busy();
-        let answer = |index| {
+        let response = |index| {
             let context = [].into();
             message(Body::ReadIndexResponse { index: Index(index), context })
         };
         assert_eq!(batcher.add_deferrable(append(3, 2, 1), now), []);
         assert_eq!(batcher.take(append(3, 3, 0), now), []);
-        assert_eq!(batcher.take(answer(3), now), [append(3, 3, 1), answer(3)]);
-        assert_eq!(batcher.take(answer(3), now), [answer(3)], "it is on its way");
-        assert_eq!(batcher.take(answer(4), now), [answer(4)]);
+        assert_eq!(batcher.take(response(3), now), [append(3, 3, 1), response(3)]);
+        assert_eq!(batcher.take(response(3), now), [response(3)], "it is on its way");
+        assert_eq!(batcher.take(response(4), now), [response(4)]);
         assert_eq!(
             batcher.take(append(5, 4, 0), now),
             [append(5, 4, 0)],

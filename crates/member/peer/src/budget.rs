@@ -1,21 +1,20 @@
-//! The limit of the memory that all bodies of requests take while they arrive.
+//! Limits the total memory of the request bodies that are being received on the peer port.
 //!
-//! Anybody who reaches the port can announce a message and never end it, on any number of connections. Messages that
-//! are refused because of this are lost, which raft allows; without the limit the whole member could run out of memory.
+//! Any client that reaches the port can begin a message and never finish it, on any number of connections. Without the limit, the whole member could run out of memory. Messages that the limit refuses are lost, which Raft allows.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The answer to a refused request.
-pub(crate) const TOO_MUCH: &str =
+/// The error text for a request that the limit refuses.
+pub(crate) const OVER_BUDGET: &str =
     "the receiving member has reached its memory limit for incoming peer requests";
 
-/// The bytes that all bodies may take. A body that is alone may be longer, or it could never be received.
+/// The bytes that all bodies may occupy together. A body that is alone may be longer, or it could never be received.
 pub(crate) struct Budget {
     most: usize,
     taken: AtomicUsize,
 }
 
-/// The part of one body, which is returned when this is dropped.
+/// The bytes that one body occupies. They return to the budget when the share is dropped.
 pub(crate) struct Share<'a> {
     budget: &'a Budget,
     bytes: usize,
@@ -33,7 +32,7 @@ impl Budget {
 }
 
 impl Share<'_> {
-    /// Takes more bytes. False if there are not so many left; then nothing changes.
+    /// Reserves more bytes. Returns false, and changes nothing, if the budget has too few left.
     #[must_use]
     pub(crate) fn take(&mut self, bytes: usize) -> bool {
         let more = |taken: usize| {

@@ -1,5 +1,4 @@
-//! A bounded queue of messages. Any thread adds to it, and a stream or the pipeline, on the thread "peers", takes from
-//! it.
+//! A bounded queue of messages to one peer. Any thread adds to it. One consumer, a stream or the pipeline, *attaches* to the queue and drains it on the thread "peers".
 
 use std::collections::VecDeque;
 use std::task::{Context, Waker};
@@ -46,7 +45,7 @@ fn weight(message: &Message) -> usize {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Push {
     Taken,
-    /// It is lost.
+    /// The queue is full, and the message is lost.
     Full,
     /// Nothing is attached to the queue; the message is returned.
     Detached(Message),
@@ -57,7 +56,7 @@ pub(crate) enum Push {
 pub(crate) enum Take {
     /// Messages were taken out.
     Some,
-    /// There are none. The waker is called when there are some.
+    /// The queue is empty. The waker is called when messages are flushed.
     Nothing,
     /// This attachment has ended: another one has replaced it, or the queue is closed.
     Over,
@@ -72,7 +71,7 @@ pub(crate) struct Channel {
 struct State {
     queue: VecDeque<Message>,
     bytes: usize,
-    /// The number of the last attachment, the only valid one.
+    /// The number of the last attachment, which is the only valid one.
     generation: u64,
     attached: bool,
     closed: bool,
@@ -101,8 +100,7 @@ impl Channel {
         Push::Taken
     }
 
-    /// Attaches a stream, in place of any other. It takes messages whenever the waker of [`Channel::take`] is called.
-    /// `None` once the queue is closed.
+    /// Attaches a consumer in place of any other, and returns its generation for [`Channel::take`]. Returns `None` once the queue is closed.
     pub(crate) fn attach(&self) -> Option<u64> {
         let mut state = self.state.lock();
         if state.closed {
@@ -117,7 +115,7 @@ impl Channel {
         Some(state.generation)
     }
 
-    /// Ends an attachment. True if it was the valid one; then the messages in the queue are lost.
+    /// Detaches a consumer. Returns true if it was the attached one, and the queued messages are then lost.
     pub(crate) fn detach(&self, generation: u64) -> bool {
         let mut state = self.state.lock();
         if !state.attached || state.generation != generation {
@@ -146,7 +144,7 @@ impl Channel {
         self.state.lock().attached
     }
 
-    /// Takes messages until they have `bytes`, or there are no more.
+    /// Moves messages to `into` until their size reaches `bytes`, or the queue is empty.
     pub(crate) fn take(
         &self,
         generation: u64,
@@ -182,7 +180,7 @@ impl Channel {
         Take::Some
     }
 
-    /// Has the thread "peers" send the messages in the queue.
+    /// Wakes the consumer, so that the thread "peers" sends the queued messages.
     pub(crate) fn flush(&self) {
         let mut state = self.state.lock();
         if !state.queue.is_empty()

@@ -1,9 +1,6 @@
-//! Small requests to a peer's URL, for whatever is not raft's. They run on the tokio runtime that
-//! awaits them. Each thread keeps its connections for later requests: a follower forwards the renewals of all its
-//! clients' leases every few seconds.
+//! An HTTP client for small requests to a peer's URL, other than Raft's messages. A request runs on the tokio runtime that awaits it. Each thread keeps its connections for later requests, because a follower forwards the renewals of all its clients' leases every few seconds.
 //!
-//! A time limit applies to each step: connecting, the greeting, the head of the response, and each part of its body. So a distant
-//! peer or a slow link is not taken for a lost one.
+//! A time limit applies to each step separately: connecting, the handshake of the cluster secret, the head of the response, and each part of its body. So a distant peer or a slow link is not mistaken for a lost one.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -26,11 +23,10 @@ use crate::paths;
 use crate::serve::HEAD;
 use crate::signature::SignedBody;
 
-/// The longest answer that is read, bytes.
+/// The longest response that is read, in bytes.
 const LONGEST: usize = 16 << 20;
 
-/// How long a connection is kept after its last request began: less than a peer waits for the next one. The peer's time runs
-/// once it has written the response, which on a slow link is long before that has arrived.
+/// How long a connection is kept after its last request began. It is less than the time for which a peer waits for the next request. The peer's timer starts once it has written the response, which on a slow link is long before the response arrives.
 const IDLE: Duration = Duration::from_secs(8);
 const _: () = assert!(IDLE.as_secs() < HEAD.as_secs());
 
@@ -38,26 +34,26 @@ const _: () = assert!(IDLE.as_secs() < HEAD.as_secs());
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 thread_local! {
-    /// One for each thread, because a connection is driven by a task of the thread's runtime.
+    /// The pool of idle connections. Each thread has its own, because a task of the thread's runtime drives a connection.
     static UNUSED: RefCell<Unused> = RefCell::default();
 }
 
-/// What a connection was made with and for: the number of the [`tls::Client`], whether there was a secret, and the address.
+/// The key of the pool: the number of the [`tls::Client`], whether the connection has a secret, and the address.
 type Key = (u64, bool, Address);
 
 /// Connections that no request uses.
 #[derive(Default)]
 struct Unused {
     connections: HashMap<Key, Vec<(Instant, Requests)>>,
-    /// True while a task closes those that are not used for too long.
-    is_tended: bool,
+    /// True while a task runs that closes the connections that have been idle for too long.
+    has_closer: bool,
 }
 
 impl Unused {
     fn take(key: &Key) -> Option<Requests> {
         UNUSED.with_borrow_mut(|unused| {
             let connections = unused.connections.get_mut(key)?;
-            // `tend` can be a whole period late, and the peer may just be closing an older one.
+            // The age is checked here too: `close_idle` can be a whole period late, and the peer may just be closing an older connection.
             std::iter::from_fn(|| connections.pop())
                 .find(|(since, requests)| since.elapsed() < IDLE && requests.is_ready())
                 .map(|(_, requests)| requests)
@@ -65,34 +61,34 @@ impl Unused {
     }
 
     fn put(key: Key, since: Instant, requests: Requests) {
-        let is_tended = UNUSED.with_borrow_mut(|unused| {
+        let has_closer = UNUSED.with_borrow_mut(|unused| {
             unused.connections.entry(key).or_default().push((since, requests));
-            std::mem::replace(&mut unused.is_tended, true)
+            std::mem::replace(&mut unused.has_closer, true)
         });
-        if !is_tended {
-            tokio::spawn(Unused::tend());
+        if !has_closer {
+            tokio::spawn(Unused::close_idle());
         }
     }
 
-    async fn tend() {
+    async fn close_idle() {
         loop {
             tokio::time::sleep(IDLE).await;
-            let is_tended = UNUSED.with_borrow_mut(|unused| {
+            let has_closer = UNUSED.with_borrow_mut(|unused| {
                 unused.connections.retain(|_, connections| {
                     connections.retain(|(since, _)| since.elapsed() < IDLE);
                     !connections.is_empty()
                 });
-                unused.is_tended = !unused.connections.is_empty();
-                unused.is_tended
+                unused.has_closer = !unused.connections.is_empty();
+                unused.has_closer
             });
-            if !is_tended {
+            if !has_closer {
                 return;
             }
         }
     }
 }
 
-/// The reason why there is no answer.
+/// The reason why a request got no response.
 #[derive(Debug)]
 pub enum ClientError {
     /// The URL has another form than `http://host:port` or the like.
@@ -101,7 +97,7 @@ pub enum ClientError {
     TimedOut,
     /// The peer could not be reached, or the connection broke.
     Io(io::Error),
-    /// The answer was not HTTP, or too long.
+    /// The response was not HTTP, or too long.
     Malformed(String),
 }
 
@@ -142,18 +138,18 @@ pub fn post(path: &str, kind: &'static str, body: impl Into<Bytes>) -> Request<B
     request
 }
 
-/// As an extension of a request: the member for which it is meant. If the members share a secret, no other one receives it.
+/// A request extension with the ID of the member for which the request is meant. If the members share a secret, no other member receives it.
 #[derive(Clone, Copy, Debug)]
 pub struct To(pub u64);
 
-/// As an extension of a request: the longest response that is read, in place of the default.
+/// A request extension with the longest response that is read, in place of the default.
 #[derive(Clone, Copy, Debug)]
 pub struct LongestResponse(pub usize);
 
 /// True if the member at `url` shares the secret of `credentials`, and accepts only signed requests.
 ///
 /// # Errors
-/// It does not respond.
+/// The member does not respond.
 pub async fn requires_signatures(
     credentials: Credentials<'_>,
     url: &str,
@@ -170,7 +166,7 @@ async fn step<T>(limit: Duration, step: impl Future<Output = T>) -> Result<T, Cl
 }
 
 /// Sends a request to a peer's URL, as in `http://10.0.0.1:2380`. It is signed if the credentials have a secret and the peer
-/// knows it. The answer may have any status.
+/// knows it. The response may have any status.
 pub async fn send(
     credentials: impl Into<Credentials<'_>>,
     url: &str,
@@ -180,7 +176,7 @@ pub async fn send(
     exchange(credentials.into(), Address::of(url).map_err(ClientError::Url)?, request, limit).await
 }
 
-/// The future is boxed, so that the HTTP client is compiled only here, and not in each crate that awaits it.
+/// Sends a request on a pooled or new connection. The future is boxed, so that the HTTP client is compiled only here, and not in each crate that awaits it.
 fn exchange(
     credentials: Credentials<'_>,
     address: Address,
@@ -196,27 +192,27 @@ fn exchange(
             requests.send(head.method, &head.uri.to_string(), head.headers, Content::Whole(body)).await
         };
         let (began, mut kept) = (Instant::now(), Unused::take(&key));
-        let answer = match &mut kept {
-            // The peer may have closed it, which only the next request shows.
-            Some(requests) => Some(step(limit, send(requests)).await?).filter(|answer| !was_not_sent(answer)),
+        let response = match &mut kept {
+            // The peer may have closed the pooled connection, which only the next request shows.
+            Some(requests) => Some(step(limit, send(requests)).await?).filter(|response| !was_not_sent(response)),
             None => None,
         };
-        let (mut requests, answer) = match (kept, answer) {
-            (Some(requests), Some(answer)) => (requests, answer?),
+        let (mut requests, response) = match (kept, response) {
+            (Some(requests), Some(response)) => (requests, response?),
             _ => {
                 let limits = (Duration::MAX, WRITE_TIMEOUT);
                 let (mut requests, driver) =
                     step(limit, Requests::connect(&key.2, credentials, limits)).await??;
-                // Ends with the requests.
+                // The driver exits when `requests` is dropped.
                 tokio::spawn(async move { drop(driver.await) });
                 if !paths::is_open(request.uri().path()) {
-                    step(limit, requests.fellow()).await??;
+                    step(limit, requests.trusted_peer()).await??;
                 }
-                let answer = step(limit, send(&mut requests)).await??;
-                (requests, answer)
+                let response = step(limit, send(&mut requests)).await??;
+                (requests, response)
             }
         };
-        let (head, body) = answer.into_parts();
+        let (head, body) = response.into_parts();
         let longest = request.extensions().get::<LongestResponse>().map_or(LONGEST, |longest| longest.0);
         let body = collect(body, longest, limit).await?;
         if head.extensions.get::<SignedBody>().is_some_and(|signed| !signed.covers(&body)) {
@@ -248,8 +244,8 @@ async fn collect(
 }
 
 /// True if the connection was closed before the request went out, so that the peer has not seen it.
-fn was_not_sent<T>(answer: &io::Result<T>) -> bool {
-    let cause = answer.as_ref().err().and_then(io::Error::get_ref);
+fn was_not_sent<T>(response: &io::Result<T>) -> bool {
+    let cause = response.as_ref().err().and_then(io::Error::get_ref);
     cause
         .and_then(|cause| cause.downcast_ref::<hyper::Error>())
         .is_some_and(|error| error.is_canceled() || error.is_closed())

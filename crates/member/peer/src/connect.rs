@@ -1,4 +1,4 @@
-//! Connections to peers.
+//! Parses peer URLs, and opens TCP, Unix and TLS connections to peers.
 
 use std::error::Error;
 use std::fmt;
@@ -18,13 +18,13 @@ use tokio::net::UnixStream;
 use tokio::time::{Sleep, sleep, timeout};
 use tower::{Service as _, service_fn};
 
-/// How long a peer may take to prove who it is.
+/// The time limit of a TLS handshake.
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
-/// The silence after which the system asks whether a peer is still there (etcd's figure).
+/// The idle time after which the kernel sends TCP keep-alive probes (etcd's figure).
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
-/// A connection, as hyper takes it.
+/// A connection, wrapped for hyper.
 pub(crate) type Connection = TokioIo<PeerStream>;
 
 /// The address of a peer.
@@ -43,7 +43,7 @@ enum Place {
 }
 
 impl Place {
-    /// Host and port, as they stand in a URL; a path as it is.
+    /// The host and port as a URL has them, or the socket's path.
     fn authority(&self) -> String {
         match self {
             Place::Network(host, port) if host.contains(':') => format!("[{host}]:{port}"),
@@ -66,7 +66,7 @@ impl fmt::Debug for Address {
 }
 
 impl Address {
-    /// Of a URL `http://host:port` or `https://host:port`, whatever its path, or `unix://path` or `unixs://path`.
+    /// Parses `http://host:port` or `https://host:port`, ignoring any path, or `unix://path` or `unixs://path`.
     pub(crate) fn of(url: &str) -> Result<Address, String> {
         let (scheme, rest) = url.split_once("://").ok_or_else(|| format!("{url}: the URL has no scheme"))?;
         if let "unix" | "unixs" = scheme {
@@ -83,7 +83,7 @@ impl Address {
         };
         let authority = uri.authority().map(Authority::host).filter(|host| !host.is_empty());
         let host = authority.ok_or_else(|| format!("{url}: the URL has no host"))?;
-        // An IPv6 address stands in brackets in a URL, but not in what is resolved.
+        // An IPv6 address has brackets in a URL, but the resolver expects none.
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         Ok(Address { is_secure, place: Place::Network(host, uri.port_u16().unwrap_or(usual)) })
     }
@@ -106,7 +106,7 @@ impl Address {
     fn host(&self) -> &str {
         match &self.place {
             Place::Network(host, _) => host,
-            // As in `unixs://localhost:7`.
+            // A socket's path may have the form of a host and port, as in `unixs://localhost:7`.
             Place::File(path) => {
                 let name = path.to_str().and_then(|path| path.split_once(':'));
                 name.map_or("localhost", |(name, _)| name)
@@ -132,11 +132,11 @@ async fn socket(place: &Place, limit: Duration) -> io::Result<Socket> {
             let mut connector = HttpConnector::new_with_resolver(service_fn(async |name: Name| {
                 dns::lookup_cached(name.as_str(), 0).await.map(Vec::into_iter)
             }));
-            // What is sent is put together beforehand: waiting to fill a segment only delays it.
+            // Messages are batched before they are written, so Nagle's algorithm would only delay them.
             connector.set_nodelay(true);
             connector.set_keepalive(Some(KEEP_ALIVE));
             connector.set_keepalive_interval(Some(KEEP_ALIVE));
-            // The limit is divided among the addresses, so that one which does not answer leaves time for the next.
+            // The limit is divided among the host's addresses, so that an address that does not respond leaves time for the next.
             connector.set_connect_timeout((limit != Duration::MAX).then_some(limit));
             let target =
                 Uri::builder().scheme("http").authority(place.authority()).path_and_query("/").build();
@@ -148,7 +148,7 @@ async fn socket(place: &Place, limit: Duration) -> io::Result<Socket> {
     }
 }
 
-/// The system's error for a failed connection, which shows whether the peer's process has ended.
+/// The kernel's error for a failed connection, which shows whether the peer's process has exited.
 fn cause(error: &(dyn Error + 'static)) -> io::Error {
     let mut next = Some(error);
     while let Some(error) = next {
@@ -164,20 +164,19 @@ fn cause(error: &(dyn Error + 'static)) -> io::Error {
     io::Error::other(error.to_string())
 }
 
-/// The interval at which the system is asked again to delay TCP acknowledgements. A connection that rests for so long is idle.
-const LATE_AGAIN: Duration = Duration::from_millis(10);
+/// The interval at which delayed TCP acknowledgements are enabled again, since the kernel resets that option. A connection without a read for this long counts as idle.
+const DELAYED_ACK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A connection that fails if the peer reads nothing for too long. It delays TCP acknowledgements: one for each of the
-/// many small messages of a peer would be a fortieth of all that a cluster's members have to do under load.
+/// A connection that fails if the peer reads nothing for too long. It delays TCP acknowledgements, since acknowledging each of a peer's many small messages would be a fortieth of the members' work under load.
 pub(crate) struct PeerStream {
     inner: Stream,
     /// How long the next write may wait.
     limit: Box<dyn Fn() -> Duration + Send + Sync>,
-    /// While a write waits.
+    /// The deadline of the write that is blocked, if any.
     until: Option<Pin<Box<Sleep>>>,
-    /// When the system was last asked to delay acknowledgements, or since when the connection is busy.
+    /// When delayed acknowledgements were last enabled, or when the connection became busy.
     asked: Instant,
-    /// When it was last read.
+    /// When the connection was last read.
     read: Instant,
 }
 
@@ -213,9 +212,9 @@ impl AsyncRead for PeerStream {
     ) -> Poll<io::Result<()>> {
         let read = std::task::ready!(Pin::new(&mut self.inner).poll_read(context, buffer));
         let now = Instant::now();
-        if now - self.read >= LATE_AGAIN {
+        if now - self.read >= DELAYED_ACK_INTERVAL {
             self.asked = now;
-        } else if now - self.asked >= LATE_AGAIN {
+        } else if now - self.asked >= DELAYED_ACK_INTERVAL {
             self.asked = now;
             self.inner.acknowledge_late();
         }

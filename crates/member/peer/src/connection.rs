@@ -1,5 +1,4 @@
-//! A connection to a peer, and the requests on it. All that a member asks of others goes through [`Requests::send`], which
-//! signs it if the members share a secret.
+//! An HTTP connection to a peer. Every request of this member to a peer goes through [`Requests::send`], which signs it if the members share a secret.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -19,11 +18,11 @@ use hyper_util::rt::TokioIo;
 use crate::connect::{self, Address, PeerStream};
 use crate::paths;
 use crate::secret::Secret;
-use crate::signature::{Greeting, Host, SIGNATURE};
+use crate::signature::{Handshake, Responder, SIGNATURE};
 use crate::snapshot::Sent;
 
-/// The longest answer to a greeting that is read, bytes.
-const LONGEST_GREETING: usize = 4096;
+/// The longest response to the handshake that is read, in bytes.
+const LONGEST_HANDSHAKE: usize = 4096;
 
 /// The body of a request.
 pub(crate) enum Content {
@@ -58,25 +57,25 @@ impl HttpBody for Content {
     }
 }
 
-/// By what a member is known to others.
+/// The credentials with which a member identifies itself to peers.
 #[derive(Clone, Copy, Debug)]
 pub struct Credentials<'a> {
-    /// Its certificates.
+    /// The member's certificates.
     pub tls: &'a tls::Client,
     /// The secret of the cluster's members, which signs requests.
     pub secret: Option<&'a Secret>,
-    /// Its member ID, if it has one. By that, the proxies of fault tests know the link of a request.
+    /// The member ID, if there is one. The proxies in fault tests use it to find the link that a request belongs to.
     pub id: Option<u64>,
 }
 
-/// For what is told to everybody.
+/// Credentials without a secret, for routes that need no signature.
 impl<'a> From<&'a tls::Client> for Credentials<'a> {
     fn from(tls: &'a tls::Client) -> Credentials<'a> {
         Credentials { tls, secret: None, id: None }
     }
 }
 
-/// Reads and writes on the connection: it must be polled while requests are under way.
+/// The future that reads and writes the connection. It must be polled while requests are in flight.
 pub(crate) type Driver = http1::Connection<connect::Connection, Content>;
 
 /// The requests on a connection, one after the other.
@@ -84,8 +83,8 @@ pub(crate) struct Requests {
     sender: SendRequest<Content>,
     address: Address,
     secret: Secret,
-    /// Known after the first request that has to be signed.
-    host: Option<Host>,
+    /// The result of the handshake, which precedes the first request that has to be signed.
+    host: Option<Responder>,
     /// The member that must be at the other end, if that is known.
     expected: Option<u64>,
 }
@@ -109,7 +108,7 @@ impl Requests {
         self.expected = id;
     }
 
-    /// True if the next request can be sent: the connection is open, and the last answer was read.
+    /// True if the next request can be sent: the connection is open, and the last response was read.
     pub(crate) fn is_ready(&self) -> bool {
         self.sender.is_ready()
     }
@@ -139,7 +138,7 @@ impl Requests {
         }
         self.sign(&mut request).await?;
         let mut response = self.exchange(request).await?;
-        if let Some(Host::Fellow { signer, .. }) = &self.host {
+        if let Some(Responder::Trusted { signer, .. }) = &self.host {
             let status = response.status();
             signer.check(&mut response).map_err(|_| denied(format!("{UNSIGNED_RESPONSE} ({status})")))?;
         }
@@ -148,10 +147,10 @@ impl Requests {
 
     async fn sign(&mut self, request: &mut Request<Content>) -> io::Result<()> {
         self.greet().await?;
-        let Some(Host::Fellow { id, signer }) = &mut self.host else {
+        let Some(Responder::Trusted { id, signer }) = &mut self.host else {
             return match self.secret.is_demanded() {
-                true => Err(denied(STRANGER.to_owned())),
-                // The secret is being introduced.
+                true => Err(denied(UNTRUSTED_PEER.to_owned())),
+                // The secret is still being rolled out to the members, so the request is sent unsigned.
                 false => Ok(()),
             };
         };
@@ -173,30 +172,30 @@ impl Requests {
     }
 
     /// The id of the peer if it shares this member's secret, and whether it requires signatures.
-    pub(crate) async fn fellow(&mut self) -> io::Result<Option<(u64, bool)>> {
+    pub(crate) async fn trusted_peer(&mut self) -> io::Result<Option<(u64, bool)>> {
         self.greet().await?;
         Ok(match &self.host {
-            Some(Host::Fellow { id, signer }) => Some((*id, signer.is_required())),
+            Some(Responder::Trusted { id, signer }) => Some((*id, signer.is_required())),
             _ => None,
         })
     }
 
     /// True if the peer shares this member's secret and requires signatures.
     pub(crate) async fn requires_signatures(&mut self) -> io::Result<bool> {
-        Ok(self.fellow().await?.is_some_and(|(_, is_required)| is_required))
+        Ok(self.trusted_peer().await?.is_some_and(|(_, is_required)| is_required))
     }
 
     async fn greet(&mut self) -> io::Result<()> {
         if !self.secret.is_set() || self.host.is_some() {
             return Ok(());
         }
-        let greeting = Greeting::new();
+        let handshake = Handshake::new();
         let mut request = Request::new(Content::Whole(Bytes::new()));
         *request.uri_mut() = paths::PROBING.parse().map_err(|_| invalid(paths::PROBING))?;
-        request.headers_mut().extend(greeting.headers(&self.secret));
+        request.headers_mut().extend(handshake.headers(&self.secret));
         let (head, body) = self.exchange(request).await?.into_parts();
         if head.status != StatusCode::OK {
-            // Most likely a machine that looks for a place in a cluster.
+            // The peer is most likely a machine that has not joined a cluster yet.
             return Err(denied(format!(
                 "the peer returned {} to the cluster secret handshake; it may not have joined the cluster \
                  yet",
@@ -204,8 +203,8 @@ impl Requests {
             )));
         }
         // The connection is free once the body is read.
-        Limited::new(body, LONGEST_GREETING).collect().await.map_err(io::Error::other)?;
-        self.host = Some(greeting.read(&self.secret, &head.headers));
+        Limited::new(body, LONGEST_HANDSHAKE).collect().await.map_err(io::Error::other)?;
+        self.host = Some(handshake.read(&self.secret, &head.headers));
         Ok(())
     }
 
@@ -217,16 +216,16 @@ impl Requests {
     }
 }
 
-/// Why a peer is not spoken to.
-pub(crate) const STRANGER: &str =
+/// The error for a peer that has not proved the cluster secret.
+pub(crate) const UNTRUSTED_PEER: &str =
     "the peer has a different cluster secret, or none; give all members the same ETCD_CLUSTER_SECRET";
 
-/// Why a response is not believed.
+/// The error for a response without a valid signature.
 pub(crate) const UNSIGNED_RESPONSE: &str = "the peer's response is not validly signed with the cluster \
     secret; if there is a proxy between the members, it must forward each connection unchanged, and must not \
     pool connections";
 
-/// The peer is there, and this member does not speak with it.
+/// An error for a peer that responds, but that this member does not trust.
 fn denied(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, why)
 }
@@ -240,7 +239,7 @@ pub(crate) async fn drive_with<C: Future, F: Future>(connection: C, main: F) -> 
     let mut connection = pin!(connection.fuse());
     let mut main = pin!(main);
     std::future::poll_fn(|context| {
-        // `main` sees how the connection ends.
+        // The result is ignored, since `main` gets an error if the connection fails.
         let _: Poll<_> = connection.as_mut().poll(context);
         main.as_mut().poll(context)
     })

@@ -1,4 +1,4 @@
-//! The interface from the peers to the member.
+//! The callbacks through which the peer thread passes messages and events to the member.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use crate::identity::{Directories, Greeting, Refusal};
 use crate::snapshot::Arriving;
 
-/// Tells the sender of a database whether this member has taken it. If it is dropped unused, the answer is no.
+/// Reports to the sender of a snapshot whether this member has accepted it. Dropping it unused reports a failure.
 #[derive(Debug)]
 pub struct Receipt(oneshot::Sender<Result<(), String>>);
 
@@ -34,14 +34,10 @@ impl Receipt {
 /// The member, as its peers see it. All methods are called on the thread "peers" and must not block, since no peer is
 /// read from or written to meanwhile.
 pub trait Events: Send + Sync + 'static {
-    /// Takes all messages that had arrived on a connection, in order. Those that it leaves are dropped. There is never
-    /// a [`raft::Body::Snapshot`] among them.
+    /// Receives all messages that had arrived on a connection, in order. Messages that are left in the vector are dropped. There is never a [`raft::Body::Snapshot`] among them.
     fn receive(&self, messages: &mut Vec<Message>);
 
-    /// Takes a [`raft::Body::Snapshot`], whose complete database is durable at `file`, that is
-    /// `snapshot_dir/{index:016x}.snap.db`. The callee owns the file. The sender waits for the receipt, and continues
-    /// from there: it must not be given before raft has the message, or the next append would be rejected and another
-    /// database sent.
+    /// Receives a [`raft::Body::Snapshot`], whose complete database is durable at `file`, that is `snapshot_dir/{index:016x}.snap.db`. The callee owns the file. The sender waits for the receipt, and then continues with appends. So the receipt must not be given before Raft has the message, or the next append would be rejected and another snapshot sent.
     fn receive_snapshot(&self, message: Message, file: PathBuf, receipt: Receipt);
 
     /// As [`Events::receive_snapshot`], for a database in Cairn's own format, which is not saved. The message
@@ -53,8 +49,7 @@ pub trait Events: Send + Sync + 'static {
     /// Reports the end of a database's transfer to the member `to`, which may be this one.
     fn transfer_ended(&self, _to: u64, _result: Result<(), String>) {}
 
-    /// Checks a message that was posted, which anybody can send who knows the cluster's id. The sender of a
-    /// stream is known by its address.
+    /// Checks a message that arrived by POST, which any client that knows the cluster ID can send. Messages on a stream need no check, since this member has dialled their sender's address.
     ///
     /// # Errors
     /// Why the message must not reach raft.
@@ -73,28 +68,27 @@ pub trait Events: Send + Sync + 'static {
         Directories::default()
     }
 
-    /// Judges a request from a peer with this cluster's ID, which may be no member. `urls` are the peer URLs that it advertises.
+    /// Admits or refuses a request from a peer with this cluster's ID, which may not be a member. `urls` are the peer URLs that it advertises.
     ///
     /// # Errors
-    /// Why it is refused.
+    /// The reason why the request is refused.
     fn admit(&self, _greeting: Greeting<'_>, _urls: Vec<String>) -> Result<(), Refusal> {
         Ok(())
     }
 
-    /// True if this member was removed from the cluster.
+    /// True if the member `id` was removed from the cluster.
     fn is_removed(&self, id: u64) -> bool;
 
-    /// Messages to this member were lost.
+    /// Reports that messages to the member `id` were lost.
     fn unreachable(&self, id: u64);
 
-    /// The process of this member has ended: its streams are closed, and its port refuses connections. Repeated for as
-    /// long as that lasts. Not called for a member that does not answer.
+    /// Reports that the process of the member `id` has exited: its streams are closed, and its port refuses connections. The call is repeated for as long as that lasts. It is not made for a member that is merely silent.
     fn gone(&self, id: u64);
 
-    /// Tells whether the database given to [`crate::Peers::send_snapshot`] has arrived.
+    /// Reports whether the database given to [`crate::Peers::send_snapshot`] has arrived.
     fn snapshot_sent(&self, to: u64, arrived: bool);
 
-    /// A peer says that this member has been removed from the cluster.
+    /// Reports that a peer has refused the local member as removed from the cluster.
     fn removed_here(&self);
 
     /// The thread has panicked, most likely in one of these methods. The member should stop.
@@ -102,7 +96,7 @@ pub trait Events: Send + Sync + 'static {
         tracing::error!(cause, "the peers thread failed");
     }
 
-    /// Takes a measurement.
+    /// Reports a measurement for the peer `id`.
     fn measured(&self, id: u64, what: Measured) {
         let _ = (id, what);
     }
@@ -119,7 +113,7 @@ pub enum Measured {
     SnapshotReceived {
         /// The time from the first byte until the file was durable under its name.
         took: Duration,
-        /// The part of that time that syncs took, or that waited for the conversion of pairs.
+        /// The part of that time that was spent in syncs, or waiting for the receiver to convert the data.
         syncing: Duration,
     },
 }

@@ -1,4 +1,4 @@
-//! Reads any bytes as messages of other members: for fuzz targets, and for the tests that repeat what these have found.
+//! Decodes arbitrary bytes as messages of other members, for the fuzz targets and for the tests that replay their corpus.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -20,8 +20,8 @@ const REMOTE: u64 = 1;
 /// Reads `input` as a stream or as a request, by its first byte.
 ///
 /// # Panics
-/// If the result depends on the pieces in which the bytes arrive, or if encoding it leads to another one.
-pub fn said(input: &[u8]) {
+/// If the result depends on how the bytes are split into pieces, or if encoding and decoding it again changes it.
+pub fn decode_input(input: &[u8]) {
     match input.split_first() {
         Some((way, rest)) if way % 2 == 0 => stream(rest),
         Some((_, rest)) => post(rest),
@@ -29,7 +29,7 @@ pub fn said(input: &[u8]) {
     }
 }
 
-/// Reads a stream. The first byte says of which kind, and in pieces of which size it arrives.
+/// Decodes a stream. The first byte selects its kind, and the size of the pieces in which it arrives.
 fn stream(input: &[u8]) {
     let Some((&how, bytes)) = input.split_first() else { return };
     let kind = Kind::ALL[usize::from(how % 2)];
@@ -42,11 +42,11 @@ fn stream(input: &[u8]) {
 
     let messages: Vec<Message> = whole
         .into_iter()
-        .filter_map(|said| match said {
+        .filter_map(|received| match received {
             Received::Message(message) => Some(message),
             Received::Heartbeat | Received::Refused(_) => None,
         })
-        // Any message is read from a stream of appends, but only appends between its two ends are written to one.
+        // An append stream can decode any message, but only appends between its two members are written to it.
         .filter(|message| {
             let is_append = matches!(message.body, RaftBody::Append { .. });
             kind == Kind::Message || is_append && (message.to.0, message.from.0) == (LOCAL, REMOTE)
@@ -66,7 +66,7 @@ fn read(kind: Kind, pieces: impl IntoIterator<Item = Bytes>) -> (Vec<Received>, 
     let mut input = Input::new(Decoder::new(kind, LOCAL, REMOTE));
     let mut all = Vec::new();
     for piece in pieces {
-        if let Err(broken) = input.feed(piece, |said| all.push(said)) {
+        if let Err(broken) = input.feed(piece, |received| all.push(received)) {
             return (all, Some(broken));
         }
     }
@@ -96,6 +96,6 @@ mod tests {
     /// Replays the fuzzer's corpus, see tests/fuzz.
     #[test]
     fn messages_of_the_corpus_are_read_or_refused() {
-        testkit::corpus("peer", super::said);
+        testkit::corpus("peer", super::decode_input);
     }
 }

@@ -1,33 +1,31 @@
-//! Judges a link by its probes. Time is passed as an argument, and all limits scale with the election timeout.
+//! Rates the quality of a link by its probes. Time is passed as an argument, and all limits scale with the election timeout.
 //!
-//! TCP turns a lost packet into a delay. So a probe is a *miss* if it is much slower than those before it, and again for as long as it
-//! stays without a response. Distance and a lasting queue delay all probes alike, and cause no miss. A link that carries much data
-//! works, whatever happens to its probes.
+//! TCP turns a lost packet into a delay. So a probe is a *miss* if it is much slower than those before it, and counts as further misses for as long as it stays without a response. Distance and a lasting queue delay all probes alike, and cause no miss. A link that carries much data counts as working, whatever happens to its probes.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A link is bad with so many misses among its last 16 samples. A loss of 20% gives about six, and one of 1% hardly ever two.
+/// A link is bad with this many misses among its last 16 samples. A packet loss of 20% gives about six, and a loss of 1% hardly ever two.
 const MISSES: u32 = 5;
 
-/// The election timeouts for which a miss is remembered. That is much longer than a link stays bad, so a member that fails or returns
-/// is never bad for one peer and good for another.
+/// The number of election timeouts for which a miss is remembered. That is much longer than a link stays bad, so a member that fails or returns is never rated bad by one peer and good by another.
 const MEMORY: u32 = 5;
 
-/// A link is busy from so many bytes per second on.
+/// The bytes per second from which a link counts as busy.
 const BUSY_RATE: f64 = 100e3;
 
 /// How well a link works, worst first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Quality {
-    /// It is down, or loses many packets.
+    /// The link is down, or loses many packets.
     Bad,
-    /// It was bad some seconds ago.
+    /// The link was bad some seconds ago.
     Unsteady,
-    /// It is new, or has had a recent miss.
-    Doubtful,
-    /// It has had no recent miss.
+    /// The link is new, or has had a recent miss.
+    #[serde(rename = "Doubtful")]
+    Uncertain,
+    /// The link has had no recent miss.
     Good,
 }
 
@@ -37,7 +35,7 @@ pub struct Health {
     timeout: Duration,
     /// A bit for each sample, newest last, which is set for a miss.
     samples: u16,
-    doubtful_until: Duration,
+    uncertain_until: Duration,
     unsteady_until: Duration,
     /// True until the first response, and after a failure to connect.
     is_down: bool,
@@ -52,7 +50,7 @@ impl Health {
         Health {
             timeout: election_timeout,
             samples: 0,
-            doubtful_until: now + MEMORY * election_timeout,
+            uncertain_until: now + MEMORY * election_timeout,
             unsteady_until: now,
             is_down: true,
             round_trips: [Duration::ZERO; 2],
@@ -60,14 +58,14 @@ impl Health {
         }
     }
 
-    /// The verdict.
+    /// The present quality of the link.
     pub fn quality(&self, now: Duration) -> Quality {
         if self.samples.count_ones() >= MISSES {
             Quality::Bad
         } else if now < self.unsteady_until {
             Quality::Unsteady
-        } else if now < self.doubtful_until {
-            Quality::Doubtful
+        } else if now < self.uncertain_until {
+            Quality::Uncertain
         } else {
             Quality::Good
         }
@@ -83,27 +81,27 @@ impl Health {
         self.timeout / if self.is_suspect() && !self.is_down { 10 } else { 3 }
     }
 
-    /// The time after which a probe is a miss. By default that is less than TCP waits before it repeats a packet.
+    /// The time after which a probe is a miss. By default that is less than TCP's retransmission timeout.
     pub(crate) fn limit(&self) -> Duration {
         2 * self.round_trips[0].min(self.round_trips[1]) + self.timeout * 3 / 20
     }
 
-    /// Notes a miss.
+    /// Records a miss.
     pub fn missed(&mut self, now: Duration) {
         self.samples = self.samples << 1 | 1;
-        self.doubtful_until = now + MEMORY * self.timeout;
+        self.uncertain_until = now + MEMORY * self.timeout;
         if self.quality(now) == Quality::Bad {
-            self.unsteady_until = self.doubtful_until;
+            self.unsteady_until = self.uncertain_until;
         }
     }
 
-    /// Notes that no connection can be made.
+    /// Records that no connection can be made.
     pub fn failed(&mut self, now: Duration) {
         self.missed(now);
         self.is_down = true;
     }
 
-    /// Notes a response. A peer that was down begins anew.
+    /// Records a response. If the peer was down, its earlier samples are forgotten.
     pub fn responded(&mut self, now: Duration, round_trip: Duration, was_missed: bool) {
         if self.is_down {
             *self = Health { is_down: false, round_trips: [round_trip; 2], ..Health::new(self.timeout, now) };
@@ -112,7 +110,7 @@ impl Health {
         self.round_trips = [round_trip, self.round_trips[0]];
     }
 
-    /// Notes, after a response, the bytes that have arrived at both ends.
+    /// Records, after a response, the total bytes that have arrived at both ends. A busy link's misses are forgotten.
     pub(crate) fn carried(&mut self, now: Duration, bytes: u64, has_snapshot: bool) {
         let seconds = now.saturating_sub(self.traffic.0).as_secs_f64();
         let is_busy =
@@ -121,8 +119,8 @@ impl Health {
             self.traffic = (now, bytes);
         }
         if is_busy {
-            // A link that was bad stays unsteady: one that flaps is busy whenever it returns.
-            (self.samples, self.doubtful_until) = (0, now);
+            // A link that was bad stays unsteady, because a flapping link is busy whenever it returns.
+            (self.samples, self.uncertain_until) = (0, now);
         }
     }
 }

@@ -27,35 +27,35 @@ use crate::identity::EtcdVersion;
 use crate::link::{Link, is_append};
 use crate::settings::Settings;
 use crate::snapshot::Sending;
-use crate::standing::Standing;
+use crate::clone_detection::CloneDetector;
 use crate::{pipeline, probe, reader};
 
-/// The most peers outside of the cluster that are kept: any request can add one.
+/// The number of links from which no more peers outside the cluster are added. Any request can add such a peer, so it needs a bound.
 const MOST_REMOTES: usize = 128;
 
 pub(crate) struct Hub {
     pub(crate) settings: Settings,
     pub(crate) events: Arc<dyn Events>,
     pub(crate) runtime: Handle,
-    /// The bodies of requests that are arriving.
+    /// The memory budget for the request bodies that are being received.
     pub(crate) bodies: Budget,
     /// The databases that this member is sending.
     pub(crate) sending: Sending,
-    pub(crate) standing: Standing,
+    pub(crate) clone_detection: CloneDetector,
     links: RwLock<BTreeMap<u64, Arc<Link>>>,
     /// Wakes the task that reports losses.
     losses: Notify,
-    /// True if that task was woken and has not run since.
+    /// True if the task that reports losses was woken, and has not run since.
     is_notified: AtomicBool,
     /// Wakes the task that sends delayed appends.
     deferred: Notify,
-    /// True while that task is active.
+    /// True while the task that sends delayed appends is active.
     is_releasing: AtomicBool,
     /// True if an append was delayed since that task last checked.
     has_deferred: AtomicBool,
-    /// Refused messages of unknown senders.
-    refused_of_strangers: AtomicU64,
-    /// Requests that were not signed as they should be.
+    /// The number of refused messages from unknown senders.
+    refused_of_unknown: AtomicU64,
+    /// The number of requests that were refused for a missing or invalid signature.
     refused_unsigned: AtomicU64,
     stopping: AtomicBool,
     /// Ends the thread.
@@ -66,7 +66,7 @@ pub(crate) struct Hub {
 impl Hub {
     pub(crate) fn new(settings: Settings, events: Arc<dyn Events>, runtime: Handle) -> Hub {
         Hub {
-            standing: Standing::new(),
+            clone_detection: CloneDetector::new(),
             bodies: Budget::new(settings.queue_bytes),
             settings,
             events,
@@ -78,7 +78,7 @@ impl Hub {
             deferred: Notify::new(),
             is_releasing: AtomicBool::new(false),
             has_deferred: AtomicBool::new(false),
-            refused_of_strangers: AtomicU64::new(0),
+            refused_of_unknown: AtomicU64::new(0),
             refused_unsigned: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
             stopped: Notify::new(),
@@ -88,19 +88,19 @@ impl Hub {
 
     /// Runs the thread.
     pub(crate) async fn run(self: Arc<Self>) {
-        // In tasks of their own: the runtime polls its main future only after all sockets.
+        // The work runs in spawned tasks, because the runtime polls its main future only after all sockets.
         self.spawn(Arc::clone(&self).report_losses());
         self.spawn(Arc::clone(&self).release_deferred());
         self.stopped.notified().await;
     }
 
-    // ------------------------------------------------------------ who there is
+    // ------------------------------------------------------------ peers
 
     pub(crate) fn link(&self, id: u64) -> Option<Arc<Link>> {
         self.links.read().get(&id).cloned()
     }
 
-    /// A peer of the cluster.
+    /// The link to the peer `id`, if that peer is a member of the cluster.
     pub(crate) fn member(&self, id: u64) -> Option<Arc<Link>> {
         self.link(id).filter(|link| link.is_member)
     }
@@ -124,7 +124,7 @@ impl Hub {
     pub(crate) fn refused(&self, from: u64, why: &dyn fmt::Display) {
         let link = self.link(from);
         let counter =
-            link.as_ref().map_or(&self.refused_of_strangers, |link| &link.counters.received_failures);
+            link.as_ref().map_or(&self.refused_of_unknown, |link| &link.counters.received_failures);
         // Logs the first, second, fourth and so on, so that a peer cannot fill the log.
         let dropped = counter.fetch_add(1, Ordering::Relaxed) + 1;
         if dropped.is_power_of_two() {
@@ -215,8 +215,7 @@ impl Hub {
         self.began.elapsed()
     }
 
-    /// When silent streams send heartbeats. It is the same for all, as is what else happens now and then, so that this wakes
-    /// an idle member and its peers once.
+    /// The timer at which idle streams send heartbeats. All streams share its phase, so that they wake an idle member and its peers only once.
     pub(crate) fn beats(&self) -> Interval {
         let period = self.period();
         let mut beats = interval_at(self.last_beat(Instant::now() + period), period);
@@ -224,7 +223,7 @@ impl Hub {
         beats
     }
 
-    /// The last beat until `due`.
+    /// The last tick of the heartbeat timer at or before `due`.
     pub(crate) fn last_beat(&self, due: Instant) -> Instant {
         let beats = due.duration_since(self.began).div_duration_f64(self.period());
         self.began + self.period() * beats as u32
@@ -239,7 +238,7 @@ impl Hub {
     /// Queues messages; [`Hub::flush`] follows. New entries may be delayed for members that `can_defer_append` names.
     pub(crate) fn queue(&self, messages: Vec<Message>, can_defer_append: impl Fn(NodeId) -> bool) {
         let (mut lost, mut waits) = (false, false);
-        let is_copy = self.standing.is_copy();
+        let is_copy = self.clone_detection.is_copy();
         let links = self.links.read();
         for message in messages {
             let Some(link) = links.get(&message.to.0) else { continue };
@@ -273,17 +272,16 @@ impl Hub {
         }
     }
 
-    /// Has the thread "peers" send all queued messages.
+    /// Makes the thread "peers" send all queued messages.
     pub(crate) fn flush(&self) {
         let links = self.links.read();
         let dirty: Vec<_> = links.values().filter(|link| link.is_dirty()).cloned().collect();
-        // A connection that ends may need the lock.
+        // The lock is released first, since a connection that closes during the flush may need it.
         drop(links);
         dirty.iter().for_each(|link| link.flush());
     }
 
-    /// Sends appends whose delay has ended. While appends are delayed now and then, this task checks by itself: waking
-    /// it for each message would cost more than the message.
+    /// Sends the appends whose delay has passed. While appends keep being delayed, this task polls on a timer, since waking it for each message would cost more than the message.
     async fn release_deferred(self: Arc<Self>) {
         loop {
             self.deferred.notified().await;
@@ -298,7 +296,7 @@ impl Hub {
                     continue;
                 }
                 self.is_releasing.store(false, Ordering::SeqCst);
-                // Another thread may have delayed an append between the two.
+                // Another thread may have delayed an append after `has_deferred` was read, and before `is_releasing` was cleared.
                 if !self.has_deferred.load(Ordering::SeqCst) || self.is_releasing.swap(true, Ordering::SeqCst)
                 {
                     break;
@@ -307,7 +305,7 @@ impl Hub {
         }
     }
 
-    /// Notes that messages to this peer were lost.
+    /// Records that messages to this peer were lost, and wakes the task that reports it.
     pub(crate) fn lost(&self, link: &Link) {
         link.lose();
         self.notify_losses();
@@ -330,7 +328,7 @@ impl Hub {
                     unreachable.push(link.id);
                 }
             }
-            // Without the lock, since the callee may add or remove peers.
+            // The callback runs without the lock, since it may add or remove peers.
             for id in unreachable.drain(..) {
                 self.events.unreachable(id);
             }

@@ -1,4 +1,4 @@
-//! The headers of members: ids, versions and URLs.
+//! The HTTP headers with which members identify themselves (IDs, versions and URLs), and the refusals that they can lead to.
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
@@ -10,27 +10,27 @@ pub(crate) const VERSION: HeaderName = HeaderName::from_static("x-server-version
 pub(crate) const MIN_VERSION: HeaderName = HeaderName::from_static("x-min-cluster-version");
 pub(crate) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 pub(crate) const RAFT_TO: HeaderName = HeaderName::from_static("x-raft-to");
-/// Ours: the checksum (CRC-32C, hexadecimal) of the database that follows a snapshot message.
+/// Cairn only: the checksum (CRC-32C, hexadecimal) of the database that follows a snapshot message.
 pub(crate) const DATABASE_CRC: HeaderName = HeaderName::from_static("x-cairn-database-crc32c");
-/// Ours: [`Database::live_bytes`](crate::Database::live_bytes).
+/// Cairn only: [`Database::live_bytes`](crate::Database::live_bytes).
 pub(crate) const DATABASE_LIVE: HeaderName = HeaderName::from_static("x-cairn-database-live");
-/// Ours: tells a Cairn member from an etcd member.
+/// Cairn only: its release. The header distinguishes a Cairn member from an etcd member.
 pub(crate) const CAIRN: HeaderName = HeaderName::from_static("x-cairn-version");
-/// Ours: the sender accepts databases at [`SNAPSHOT_PAIRS`](crate::paths::SNAPSHOT_PAIRS).
+/// Cairn only: the sender accepts databases at [`SNAPSHOT_PAIRS`](crate::paths::SNAPSHOT_PAIRS).
 pub(crate) const ACCEPTS_PAIRS: HeaderName = HeaderName::from_static("x-cairn-accepts-pairs");
-/// Ours: [`Settings::process`], in requests and in the responses that open streams.
+/// Cairn only: [`Settings::process`], in requests and in the responses that open streams.
 pub(crate) const PROCESS: HeaderName = HeaderName::from_static("x-cairn-process");
-/// Ours: the digest of the state that the sender was restored from.
+/// Cairn only: the digest of the state that the sender was restored from.
 pub(crate) const RESTORED_STATE: HeaderName = HeaderName::from_static("x-cairn-restored-state");
-/// Ours: [`Directories`], as two ids with a comma between them.
+/// Cairn only: [`Directories`], as two IDs with a comma between them.
 pub(crate) const DIRECTORIES: HeaderName = HeaderName::from_static("x-cairn-directories");
 
-/// The IDs of the data directories of both ends of a request, as its sender knows them. Zero stands for an unknown one.
+/// The IDs of the data directories at both ends of a request, as its sender knows them. Each data directory gets a random ID, so that peers notice when it was emptied. Zero stands for an unknown ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Directories {
-    /// The sender's own.
+    /// The ID of the sender's own directory.
     pub sender: u64,
-    /// The one that the sender remembers for the receiver.
+    /// The ID that the sender remembers for the receiver's directory.
     pub receiver: u64,
 }
 
@@ -52,7 +52,7 @@ pub type EtcdVersion = (u64, u64, u64);
 /// The program that a peer runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Program {
-    /// It has opened no stream since this process started.
+    /// The peer has opened no stream since this process started.
     #[default]
     Unknown,
     /// Any release of Cairn.
@@ -62,7 +62,7 @@ pub(crate) enum Program {
 }
 
 impl Program {
-    /// That of the sender of a request.
+    /// The program of the sender of a request with these headers.
     pub(crate) fn of(headers: &HeaderMap) -> Program {
         if headers.contains_key(CAIRN) {
             return Program::Cairn;
@@ -83,28 +83,28 @@ impl Program {
 pub struct Greeting<'a> {
     /// The sender's member ID.
     pub from: u64,
-    /// The member that it wants to reach. Only requests for streams name it in their head.
+    /// The member that the sender wants to reach. Only requests for streams name it in their headers.
     pub to: Option<u64>,
     /// The sender's [`Settings::restored_state`].
     pub origin: Option<&'a str>,
     /// The directories of the sender, and of the member that it wants to reach.
     pub directories: Directories,
-    /// A stream is open from another process, which is at the sender's peer URL.
+    /// True if another process with the sender's ID runs at its peer URL, and has an open stream to this member.
     pub is_clone: bool,
 }
 
 /// The reason why a peer with this cluster's ID is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Its log began with another state, or may have.
+    /// The peer's log began with another state, or may have.
     OtherOrigin,
-    /// One of the two had another data directory when they last met.
+    /// The peer or this member had another data directory when they last connected.
     OtherDirectory,
-    /// It was removed from the cluster.
+    /// The peer was removed from the cluster.
     Removed,
-    /// It wants to reach another member.
+    /// The peer wants to reach another member.
     Misaddressed,
-    /// Another process runs at its peer URL.
+    /// Another process with the peer's ID runs at its peer URL.
     Clone,
 }
 
@@ -144,12 +144,12 @@ pub(crate) fn id_text(id: u64) -> String {
 
 /// The id in such a text.
 pub(crate) fn parse_id(text: &str) -> Option<u64> {
-    // The standard parser would also take a sign.
+    // The standard parser would also accept a sign.
     let plain = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     plain.then(|| u64::from_str_radix(text, 16).ok()).flatten()
 }
 
-/// Major and minor of a version `major.minor.patch`; what follows the patch number plays no part.
+/// The major and minor number of a version `major.minor.patch`. Anything after the patch number is ignored.
 pub(crate) fn major_minor(version: &str) -> Option<(u64, u64)> {
     let mut parts = version.splitn(3, '.');
     let (major, minor, patch) = (parts.next()?, parts.next()?, parts.next()?);
@@ -189,7 +189,7 @@ pub(crate) fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a str {
 /// Checks whether the sender of these headers is of this cluster and of a compatible version. The error is the text of
 /// a 412.
 pub(crate) fn check(settings: &Settings, headers: &HeaderMap) -> Result<(), &'static str> {
-    // etcd 2.0 did not send them.
+    // etcd 2.0 did not send the version headers.
     let version = |name: HeaderName| match text(headers, &name) {
         "" => Some((2, 0)),
         version => major_minor(version),
@@ -211,7 +211,7 @@ pub(crate) fn restored_state(headers: &HeaderMap) -> Option<&str> {
     Some(text(headers, &RESTORED_STATE)).filter(|state| !state.is_empty())
 }
 
-/// The sender's process; `None` for etcd.
+/// The random number of the sender's process; `None` for etcd.
 pub(crate) fn process(headers: &HeaderMap) -> Option<u64> {
     parse_id(text(headers, &PROCESS))
 }
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_hexadecimal_and_nothing_else() {
+    fn only_hexadecimal_ids_are_parsed() {
         assert_eq!(parse_id("8e9e05c52164694d"), Some(0x8e9e_05c5_2164_694d));
         for odd in ["", "+1", "-1", "x", "0x1", "11112222333344445", " 1"] {
             assert_eq!(parse_id(odd), None, "{odd}");

@@ -2,14 +2,12 @@
 //!
 //! # Problem
 //!
-//! Members exchange many small messages, most of them appends, and sometimes a whole database. Some members are slow, down,
-//! of another version or of another cluster, or were removed. None of that may delay messages to the others. Raft allows
-//! messages to be lost if that is reported, but memory must not grow, and each message should cost few system calls.
+//! Members exchange many small messages, most of them appends, and sometimes a snapshot, whose body this crate calls the *database*. Some members are slow, down, of another version or of another cluster, or were removed. None of that may delay messages to the others. Raft allows messages to be lost if that is reported, but memory must not grow, and each message should cost few system calls.
 //!
 //! # Idea
 //!
 //! One thread serves all peers, so that a batch costs one wake-up, however many peers it is for. A member *dials* a peer to
-//! receive messages from it: it requests a stream, and the body of the answer never ends. So two members have four
+//! receive messages from it: it requests a stream, and the body of the response never ends. So two members have four
 //! streams, two in each direction:
 //!
 //! ```text
@@ -36,6 +34,8 @@
 //! dead, and the others need not wait for an election timeout ([`Events::gone`]). A peer that is silent may be alive.
 //! If its probes succeed only on a new connection, a firewall may have forgotten the old ones, and the streams are dialled again at once.
 //!
+//! A *link* is everything that this member keeps for one peer, and the *hub* has all links. The *pipeline* posts single messages to a peer without streams. *Pairs* is Cairn's own snapshot format, a sequence of keys and values.
+//!
 //! A copy of a member, started from a cloned disk, has the same id. Each process therefore sends a random number. While a
 //! stream from a peer's address is open, requests of any other process with that peer's id are refused.
 //!
@@ -49,8 +49,7 @@
 //!
 //! # What is left out
 //!
-//! The two streams of before etcd 2.1. Without TLS and without a [`Secret`], anybody who knows the cluster's id can post
-//! messages, of which [`Events::check_posted`] refuses some.
+//! The two streams from before etcd 2.1. Without TLS and without a [`Secret`], any client that knows the cluster ID can post messages, of which [`Events::check_posted`] refuses some.
 //!
 //! # The map
 //!
@@ -66,12 +65,13 @@
 //! | `pipeline` | messages as single requests |
 //! | `snapshot` | databases, in both directions |
 //! | `probe`, `health` | round-trip times, clocks, and the quality of links |
-//! | `serve`, `waiting` | the peer port, of members and of machines that are none yet |
+//! | `serve`, `waiting` | the peer port of a member, and of a machine that is not a member yet |
 //! | `connect`, `connection` | connections, and the requests on them |
 //! | [`client`] | small requests to a peer |
 //! | `paths` | raft's paths |
 //! | `secret`, `signature` | what members share, and how requests are signed with it |
-//! | `identity`, `verdict` | headers and answers |
+//! | `identity`, `post_outcome` | the headers that identify members, and the responses to posted messages |
+//! | `clone_detection` | silences a process that runs on a copy of a member's data |
 
 mod append_batcher;
 mod budget;
@@ -97,8 +97,8 @@ mod serve;
 mod settings;
 mod signature;
 mod snapshot;
-mod standing;
-mod verdict;
+mod clone_detection;
+mod post_outcome;
 mod waiting;
 mod writer;
 
@@ -127,9 +127,9 @@ pub use probe_counts::ProbeCounts;
 pub use secret::Secret;
 pub use settings::Settings;
 pub use snapshot::{Arriving, Database, Delivery};
-pub use waiting::answer_all;
+pub use waiting::respond_to_all;
 
-/// What the sender of a request to the peer port has shown. The simulator, which has no connections, sets that extension itself.
+/// The credentials that the sender of a request to the peer port has proved. The simulator, which has no connections, sets that extension itself.
 pub fn caller<B>(request: &Request<B>) -> Caller {
     request.extensions().get().copied().unwrap_or_default()
 }
@@ -138,7 +138,7 @@ pub fn caller<B>(request: &Request<B>) -> Caller {
 #[derive(Clone)]
 pub struct Remote(pub Arc<str>);
 
-/// A request to the peer port outside of `/raft`, and the channel for its answer.
+/// A request to the peer port outside of `/raft`, and the channel for its response.
 pub type Other = (Request<Bytes>, oneshot::Sender<Response<Bytes>>);
 
 /// The text of the status 503 for such a request if its channel is closed. It has had no effect, so it may be repeated.
@@ -161,9 +161,9 @@ pub struct PeerStatus {
     pub id: u64,
     /// True if it is a member of the cluster.
     pub is_member: bool,
-    /// Since when there is a stream from it; `None` if there is none.
+    /// Since when there is a stream from the peer; `None` if there is none.
     pub active_since: Option<Instant>,
-    /// Streams to it, two at most.
+    /// The number of streams to the peer, two at most.
     pub listening: usize,
     /// How often all streams from it have ended.
     pub disconnects: u64,
@@ -175,15 +175,15 @@ pub struct PeerStatus {
     pub sent_failures: u64,
     /// Messages from it that were refused.
     pub received_failures: u64,
-    /// Databases being sent to it.
+    /// The number of databases that are being sent to the peer.
     pub snapshots_sending: u64,
-    /// Databases that it has received.
+    /// The number of databases that were sent to the peer successfully.
     pub snapshots_sent: u64,
-    /// Databases that it has not received.
+    /// The number of failed transfers to the peer.
     pub snapshot_send_failures: u64,
-    /// Databases it is sending.
+    /// The number of databases that are being received from the peer.
     pub snapshots_receiving: u64,
-    /// Databases it has sent.
+    /// The number of databases that were received from the peer.
     pub snapshots_received: u64,
     /// Databases from it that were not received completely.
     pub snapshot_receive_failures: u64,
@@ -194,8 +194,7 @@ pub struct PeerStatus {
 }
 
 impl Peers {
-    /// Starts the thread "peers", which does all of the following. Removes the files that interrupted transfers have
-    /// left in the snapshot directory.
+    /// Starts the thread "peers", which does the work of all other methods. Removes the files that interrupted transfers have left in the snapshot directory.
     pub fn start(settings: Settings, events: Arc<dyn Events>) -> io::Result<Peers> {
         snapshot::remove_partial(&settings.snapshot_dir)?;
         let runtime = runtime::Builder::new_current_thread()
@@ -224,7 +223,7 @@ impl Peers {
         hub.spawn(serve::accept(Arc::clone(hub), listener.into(), other));
     }
 
-    /// Connects to a member of the cluster. Does nothing if it is known as one.
+    /// Connects to a member of the cluster. Does nothing if the peer is already known as a member.
     pub fn add(&self, id: u64, urls: &[String]) {
         self.0.hub.add(id, urls, true);
     }
@@ -275,7 +274,7 @@ impl Peers {
         self.0.hub.queue(messages, can_defer_append);
     }
 
-    /// The second half, which takes longer: has all sent that anybody has queued.
+    /// The second, slower half of [`Peers::send`]: sends the messages that any thread has queued.
     pub fn flush(&self) {
         self.0.hub.flush();
     }
@@ -321,7 +320,7 @@ impl Peers {
 
     /// True while this process sends nothing, because a peer has refused it as a copy of a running member.
     pub fn is_copy(&self) -> bool {
-        self.0.hub.standing.is_copy()
+        self.0.hub.clone_detection.is_copy()
     }
 
     /// The random number of this process.
@@ -334,7 +333,7 @@ impl Peers {
         self.0.hub.link(id)?.process()
     }
 
-    /// True if a member has proved that it knows this one's secret.
+    /// True if the member `id` has proved that it knows this member's secret.
     pub fn shares_secret(&self, id: u64) -> bool {
         self.0.hub.member(id).is_some_and(|link| link.shares_secret.load(Ordering::Relaxed))
     }
@@ -344,7 +343,7 @@ impl Peers {
         self.0.hub.member(id)?.dial_failure()
     }
 
-    /// True if a member runs with another secret or with none, although it should have this one's.
+    /// True if the member `id` runs with another secret or with none, although it should have this member's.
     pub fn lacks_secret(&self, id: u64) -> bool {
         let Some(link) = self.0.hub.member(id) else { return false };
         let is_excused =
@@ -357,15 +356,15 @@ impl Peers {
         self.0.hub.member(id)?.shortest_round_trip()
     }
 
-    /// The results of this member's probes of another one, since the last call.
+    /// The results of this member's probes of the member `id` since the last call.
     pub fn take_probe_counts(&self, id: u64) -> ProbeCounts {
         self.0.hub.member(id).map(|link| std::mem::take(&mut *link.probe_counts.lock())).unwrap_or_default()
     }
 
-    /// How well this member's probes reach another one.
+    /// The quality of the link to the member `id`, according to this member's probes.
     pub fn quality(&self, id: u64) -> Quality {
         let hub = &self.0.hub;
-        hub.member(id).map_or(Quality::Doubtful, |link| link.health.lock().quality(hub.now()))
+        hub.member(id).map_or(Quality::Uncertain, |link| link.health.lock().quality(hub.now()))
     }
 
     /// Whether a member is known to run etcd.
@@ -378,7 +377,7 @@ impl Peers {
         self.0.hub.oldest_etcd()
     }
 
-    /// The URLs of the peers that run etcd, and of those that have never connected but `may_run`. The applied member list may lack them.
+    /// The URLs of the peers that run etcd, and of those that have never connected if `may_run` returns true for them. The applied member list may lack these peers.
     pub fn urls_of_possible_etcds(&self, may_run: impl Fn(u64) -> bool) -> Vec<String> {
         let links = self.0.hub.links().into_iter().filter(|link| match *link.program.lock() {
             identity::Program::Etcd(_) => true,

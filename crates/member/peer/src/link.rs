@@ -1,4 +1,4 @@
-//! One peer: its addresses, queues and state.
+//! The link to one peer: its addresses, queues and connection state.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,15 +19,15 @@ use crate::{PeerStatus, ProbeCounts};
 
 pub(crate) struct Link {
     pub(crate) id: u64,
-    /// True if it is a member of the cluster. Others get messages only by requests.
+    /// True if the peer is a member of the cluster. Other peers get messages only by POST.
     pub(crate) is_member: bool,
-    /// The program that has opened the last stream to it.
+    /// The program that the peer ran when it last opened a stream.
     pub(crate) program: Mutex<Program>,
-    /// True if its last request said that it accepts snapshots in Cairn's own format.
+    /// True if the peer's last request showed that it accepts snapshots in Cairn's own format.
     pub(crate) accepts_pairs: AtomicBool,
-    /// True if it has proved that it knows this member's secret.
+    /// True if the peer has proved that it knows this member's secret.
     pub(crate) shares_secret: AtomicBool,
-    /// True if it has responded to the last attempt to connect, but without that proof.
+    /// True if the peer has responded to the last attempt to connect, but without proving the secret.
     pub(crate) lacks_secret: AtomicBool,
     pub(crate) message: Channel,
     pub(crate) append: Channel,
@@ -38,7 +38,7 @@ pub(crate) struct Link {
     /// Makes the readers replace their open streams, which may be dead.
     pub(crate) replace: Notify,
     pub(crate) health: Mutex<Health>,
-    /// Since they were last taken.
+    /// The results of the probes since [`crate::Peers::take_probe_counts`] last reset them.
     pub(crate) probe_counts: Mutex<ProbeCounts>,
     addresses: Mutex<Addresses>,
     connectivity: Mutex<Connectivity>,
@@ -57,8 +57,7 @@ struct Waiting {
     ready: Vec<Message>,
 }
 
-/// The time after which messages that a peer has posted before its streams were open have arrived, beyond the time
-/// for which they need to connect.
+/// The time within which the messages that a peer posted before its streams opened have arrived, in addition to the time for connecting.
 const LAST_POSTS: Duration = Duration::from_secs(1);
 
 /// The addresses of a peer, and the one in use.
@@ -71,15 +70,15 @@ struct Addresses {
 struct Connectivity {
     /// Open streams from the peer.
     reading: usize,
-    /// Since when there is at least one.
+    /// Since when at least one stream from the peer is open.
     since: Option<Instant>,
-    /// When the last one ended, while there is none.
+    /// When the last stream closed, while none is open.
     ended: Option<Instant>,
-    /// The address at which the newest one was opened, and the process that responded there.
+    /// The address at which the newest stream was opened, and the process that responded there.
     source: Option<(Address, Option<u64>)>,
-    /// Since when there are both.
+    /// Since when both streams from the peer are open.
     both_since: Option<Instant>,
-    /// How long it took to open the newest one.
+    /// How long it took to open the newest stream.
     dialed_in: Duration,
     /// Why the last attempt to connect has failed, with the address.
     failure: Option<String>,
@@ -89,7 +88,7 @@ struct Connectivity {
     /// The addresses that have refused a connection since the last stream ended.
     refusing: BTreeSet<Address>,
     round_trip: Option<Duration>,
-    /// The times of the last probes, newest first.
+    /// The round-trip times of the last probes, newest first.
     probes: [Option<Duration>; 3],
     clock_difference: Option<Duration>,
 }
@@ -108,7 +107,7 @@ pub(crate) struct Counters {
     pub(crate) snapshot_receive_failures: AtomicU64,
 }
 
-/// The result of sending a message, and one that was delayed before it.
+/// The result of [`Link::post`].
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Posted {
     /// A message is lost.
@@ -121,7 +120,7 @@ pub(crate) fn count(counter: &AtomicU64, by: usize) {
     counter.fetch_add(by as u64, Ordering::Relaxed);
 }
 
-/// Counts one in a gauge until it is dropped.
+/// Increments a gauge until the value is dropped.
 pub(crate) struct UnderWay<'a>(&'a AtomicU64);
 
 impl<'a> UnderWay<'a> {
@@ -203,13 +202,12 @@ impl Link {
         batcher.due()
     }
 
-    /// Notes that the peer has made a proposal, whose client waits there.
+    /// Records that the peer has forwarded a proposal, whose client waits on that peer.
     pub(crate) fn note_proposal(&self) {
         self.waiting.lock().batcher.note_proposal();
     }
 
-    /// Queues a message: appends for their own stream, all others for the other one, and everything as single requests
-    /// if there are no streams. False if it is lost.
+    /// Queues a message: an append for the append stream, any other for the message stream, and for the pipeline if there are no streams. Returns false if the message is lost.
     fn queue(&self, message: Message) -> bool {
         let ways = [&self.append, &self.message, &self.pipeline];
         let ways = if is_append(&message) { &ways[..] } else { &ways[1..] };
@@ -228,7 +226,7 @@ impl Link {
         false
     }
 
-    /// Notes a lost message.
+    /// Records a lost message.
     pub(crate) fn lose(&self) {
         count(&self.counters.sent_failures, 1);
         self.lost.store(true, Ordering::Release);
@@ -270,7 +268,7 @@ impl Link {
 
     // ------------------------------------------------------------ addresses
 
-    /// All of its addresses.
+    /// The URLs of all the peer's addresses.
     pub(crate) fn urls(&self) -> Vec<String> {
         self.addresses.lock().all.iter().map(Address::url).collect()
     }
@@ -281,7 +279,7 @@ impl Link {
         addresses.all.get(addresses.current).cloned()
     }
 
-    /// Goes on to the next address after a failure at this one, unless another task has done so.
+    /// Switches to the next address after a failure at `address`, unless another task has done so.
     pub(crate) fn failed_at(&self, address: &Address) {
         let mut addresses = self.addresses.lock();
         if addresses.all.get(addresses.current) == Some(address) {
@@ -299,7 +297,7 @@ impl Link {
 
     // ------------------------------------------------------------ connectivity
 
-    /// Notes a new stream; `reading`: one from the peer to this member.
+    /// Records a new stream. `reading` is true for a stream from the peer to this member.
     pub(crate) fn opened(&self, reading: bool) {
         let mut connectivity = self.connectivity.lock();
         connectivity.was_seen = true;
@@ -321,13 +319,13 @@ impl Link {
         }
     }
 
-    /// Notes where a new stream from the peer comes from, and how long it took to open.
+    /// Records where a new stream from the peer comes from, and how long it took to open.
     pub(crate) fn reached_at(&self, address: &Address, process: Option<u64>, took: Duration) {
         let connectivity = &mut *self.connectivity.lock();
         (connectivity.source, connectivity.dialed_in) = (Some((address.clone(), process)), took);
     }
 
-    /// Notes the result of an attempt to connect.
+    /// Records the result of an attempt to connect.
     pub(crate) fn dialed(&self, address: &Address, error: Option<&String>) {
         self.connectivity.lock().failure = error.map(|error| format!("{address}: {error}"));
     }
@@ -369,7 +367,7 @@ impl Link {
         self.process().zip(process).is_some_and(|(original, process)| original != process)
     }
 
-    /// Notes the end of a stream from the peer.
+    /// Records that a stream from the peer has closed.
     pub(crate) fn closed(&self, why: &str) {
         let mut connectivity = self.connectivity.lock();
         assert!(connectivity.reading > 0, "closed a stream from peer {:x} that was not open", self.id);
@@ -386,15 +384,13 @@ impl Link {
         }
     }
 
-    /// True if both streams from the peer are open, and no message that it has posted before is still under way. Then it
-    /// posts neither proposals nor what a leader sends.
+    /// True if both streams from the peer are open, and no message that it posted earlier is still in flight. The real peer then posts neither proposals nor a leader's messages.
     pub(crate) fn has_both_streams(&self) -> bool {
         let Connectivity { both_since, dialed_in, .. } = *self.connectivity.lock();
         both_since.is_some_and(|since| since.elapsed() >= dialed_in + LAST_POSTS)
     }
 
-    /// Notes a refused connection. True if that shows that the peer's process has ended: there were streams, none is
-    /// left, and all its addresses refuse connections.
+    /// Records a refused connection. Returns true if that shows that the peer's process has exited: there were streams, none is left, and all its addresses refuse connections.
     pub(crate) fn refused_at(&self, address: &Address) -> bool {
         if self.is_listening() {
             return false;
@@ -408,7 +404,7 @@ impl Link {
         addresses.iter().all(|address| connectivity.refusing.contains(address))
     }
 
-    /// Notes a failure to connect that does not show whether the process has ended.
+    /// Records a failure to connect that does not show whether the process has exited.
     pub(crate) fn unanswered(&self) {
         self.connectivity.lock().refusing.clear();
     }

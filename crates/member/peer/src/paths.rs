@@ -2,17 +2,17 @@
 
 use api::access::Route;
 
-/// Raft's messages, one each.
+/// Single Raft messages, one in each POST.
 pub(crate) const MESSAGE: &str = Route::Message.path();
-/// Streams of messages. Their kind and the id of the member that opens one follow.
+/// Streams of messages. The kind of the stream and the ID of the member that opens it follow.
 pub(crate) const STREAM: &str = Route::Stream.path();
-/// Databases.
+/// Snapshots with a database in etcd's format.
 pub(crate) const SNAPSHOT: &str = Route::Snapshot.path();
-/// Ours: the same with a database in Cairn's own format.
+/// Cairn only: snapshots with a database in Cairn's own format.
 pub(crate) const SNAPSHOT_PAIRS: &str = Route::SnapshotPairs.path();
 /// Whether a database is being sent. The receiver's id and the snapshot's index follow, both in hexadecimal.
 pub(crate) const SENDING: &str = Route::Sending.path();
-/// Round-trip times and clocks. A connection of members that share a secret begins here.
+/// Probes of the round-trip time and the clock. The handshake of members that share a secret uses this path too.
 pub(crate) const PROBING: &str = Route::Probing.path();
 
 /// True for the requests that a member never signs.

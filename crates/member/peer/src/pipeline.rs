@@ -1,5 +1,4 @@
-//! Messages as requests: a POST for each, several at a time. Used for peers that have not opened streams to this
-//! member, or cannot.
+//! The pipeline: sends each Raft message as a POST, several at a time. It is used for peers that have not opened streams to this member, or cannot.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -22,12 +21,12 @@ use crate::hub::Hub;
 use crate::identity;
 use crate::link::{Link, count};
 use crate::paths;
-use crate::verdict::{Verdict, verdict};
+use crate::post_outcome::{PostOutcome, post_outcome};
 
-/// Requests under way to one peer, etcd's figure.
+/// The most requests in flight to one peer (etcd's figure).
 const AT_ONCE: usize = 4;
 
-/// The longest answer that is read, bytes.
+/// The longest response that is read, in bytes.
 const LONGEST: usize = 64 << 10;
 
 /// Sends the messages in the link's pipeline queue.
@@ -61,23 +60,22 @@ async fn send(hub: &Arc<Hub>, link: &Link, idle: &Idle, message: Message) {
     let mut body = BytesMut::new();
     put_message(&mut body, &message);
     let body = body.freeze();
-    // A peer may have closed an unused connection, which only the next request shows. Raft allows a message to arrive
-    // twice.
-    let rested = idle.lock().pop().filter(Requests::is_ready);
+    // A peer may have closed an idle connection, which only the next request shows. The message is then sent again on a new connection, since Raft allows duplicates.
+    let reused = idle.lock().pop().filter(Requests::is_ready);
     let mut sent = Err(String::new());
-    if let Some(requests) = rested {
+    if let Some(requests) = reused {
         sent = post(hub, link, idle, Some(requests), body.clone()).await;
     }
     if sent.is_err() {
         sent = post(hub, link, idle, None, body.clone()).await;
     }
     match sent {
-        Ok(Verdict::Taken) => count(&link.counters.sent_bytes, body.len()),
-        Ok(Verdict::RemovedHere) => {
+        Ok(PostOutcome::Accepted) => count(&link.counters.sent_bytes, body.len()),
+        Ok(PostOutcome::RemovedHere) => {
             hub.lost(link);
             hub.events.removed_here();
         }
-        Ok(Verdict::Declined(why)) | Err(why) => {
+        Ok(PostOutcome::Declined(why)) | Err(why) => {
             tracing::debug!(
                 "remote-peer-id" = format!("{:x}", link.id),
                 error = why,
@@ -92,9 +90,9 @@ async fn post(
     hub: &Arc<Hub>,
     link: &Link,
     idle: &Idle,
-    rested: Option<Requests>,
+    reused: Option<Requests>,
     body: Bytes,
-) -> Result<Verdict, String> {
+) -> Result<PostOutcome, String> {
     let settings = &hub.settings;
     if !hub.events.accepts(link.id, None) {
         return Err(identity::OTHER_STATE.to_owned());
@@ -103,12 +101,12 @@ async fn post(
     let mut headers = hub.introduction(link.id);
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/protobuf"));
     let exchange = async {
-        let mut requests = match rested {
+        let mut requests = match reused {
             Some(requests) => requests,
             None => {
                 let connected = Requests::connect(&address, settings.credentials(), settings.limits()).await;
                 let (requests, driver) = connected.map_err(|error| error.to_string())?;
-                // Ends with the requests.
+                // The driver exits when `requests` is dropped.
                 hub.spawn(async move { drop(driver.await) });
                 requests
             }
@@ -120,12 +118,12 @@ async fn post(
         let text = Limited::new(response.into_body(), LONGEST).collect().await;
         let text = text.map_err(|error| error.to_string())?.to_bytes();
         idle.lock().push(requests);
-        Ok(verdict(status, &text))
+        Ok(post_outcome(status, &text))
     };
     // The limit includes the one for dialling.
     let limit = settings.dial_timeout + settings.read_timeout;
     let sent = timeout(limit, exchange).await.unwrap_or_else(|_| Err("timed out".to_owned()));
-    if !matches!(sent, Ok(Verdict::Taken)) {
+    if !matches!(sent, Ok(PostOutcome::Accepted)) {
         link.failed_at(&address);
     }
     sent

@@ -26,15 +26,15 @@ const DRIFT: Duration = Duration::from_secs(1);
 /// The interval of the probes that measure the round trip. The choice of the leader needs recent ones, however long the timeouts are.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Some probes fill a packet, since a path with a wrong MTU drops only those.
+/// The header that pads some probes to a full packet, since a path with a wrong MTU drops only large packets.
 const PADDING: HeaderName = HeaderName::from_static("x-cairn-padding");
 const PACKET_BYTES: usize = 1500;
 
-/// In a response: the bytes of Raft's messages that have arrived from the probing member.
+/// The response header with the bytes of Raft messages that have arrived from the probing member.
 pub(crate) const RECEIVED: HeaderName = HeaderName::from_static("x-cairn-received");
 
-/// The answer to a probe.
-pub(crate) fn answer() -> String {
+/// The body of the response to a probe, in etcd's JSON.
+pub(crate) fn response_body() -> String {
     let now = Utc::now().to_rfc3339_opts(SecondsFormat::Nanos, true);
     format!("{{\"OK\":true,\"Now\":\"{now}\"}}\n")
 }
@@ -44,18 +44,18 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>) {
     let longest = MEASURE_INTERVAL.min(hub.settings.read_timeout);
     let (mut open, mut wrong_clock, mut measure_at) = (None, false, Duration::ZERO);
     for turn in (0..3).cycle() {
-        // The probes of all links share a wake-up.
+        // The sleep ends at a multiple of the interval, so that the probes of all links share a wake-up.
         let interval = link.health.lock().interval().min(longest);
         sleep(interval - Duration::from_nanos((hub.now().as_nanos() % interval.as_nanos().max(1)) as u64))
             .await;
         let Some(address) = link.address() else { return };
         let is_padded = turn == 0 || link.health.lock().is_suspect();
-        let asked = probe(&hub, &link, &address, &mut open, is_padded).await;
-        // Streams outlive a change of the peer's URLs, so nothing else tries the new ones.
+        let result = probe(&hub, &link, &address, &mut open, is_padded).await;
+        // Streams outlive a change of the peer's URLs, so only the probe tests the new ones.
         if link.has_moved() {
-            link.dialed(&address, asked.as_ref().err());
+            link.dialed(&address, result.as_ref().err());
         }
-        let Some(Answer { took, clock: theirs, .. }) = asked.ok().filter(|_| hub.now() >= measure_at) else {
+        let Some(ProbeResponse { took, clock: theirs, .. }) = result.ok().filter(|_| hub.now() >= measure_at) else {
             continue;
         };
         measure_at = hub.now() + longest - interval / 2;
@@ -81,47 +81,47 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>) {
 }
 
 /// A connection that is kept for the next probe: each new one costs a handshake.
-struct Line {
+struct ProbeConnection {
     address: Address,
     requests: Requests,
     driver: Pin<Box<Fuse<Driver>>>,
 }
 
 /// The result of a probe.
-struct Answer {
+struct ProbeResponse {
     took: Duration,
     clock: DateTime<Utc>,
     /// See [`RECEIVED`]. etcd does not send it.
     received: Option<u64>,
 }
 
-/// Asks on the open connection, and on a new one if that is closed or silent. Notes the result in the link's health.
+/// Probes on the open connection, and on a new one if the open one is closed or silent. Records the result in the link's health.
 async fn probe(
     hub: &Hub,
     link: &Link,
     address: &Address,
-    open: &mut Option<Line>,
+    open: &mut Option<ProbeConnection>,
     is_padded: bool,
-) -> Result<Answer, String> {
+) -> Result<ProbeResponse, String> {
     let (settings, limit) = (&hub.settings, link.health.lock().limit());
     let (mut is_silent, mut was_missed) = (false, false);
     let anew = async {
         let connected = Requests::connect(address, settings.credentials(), settings.limits()).await;
         let (requests, driver) = connected.map_err(|error| error.to_string())?;
-        Line { address: address.clone(), requests, driver: Box::pin(driver.fuse()) }
-            .ask(settings.id, is_padded)
+        ProbeConnection { address: address.clone(), requests, driver: Box::pin(driver.fuse()) }
+            .send_probe(settings.id, is_padded)
             .await
     };
-    let ask = async {
-        let Some(line) = open.take().filter(|line| line.address == *address) else { return anew.await };
+    let send_probe = async {
+        let Some(connection) = open.take().filter(|connection| connection.address == *address) else { return anew.await };
         let mut anew = pin!(anew);
         tokio::select! {
             biased;
-            asked = line.ask(settings.id, is_padded) => if asked.is_ok() { asked } else { anew.await },
-            // A queue or a pause of the peer delays the new connection at least as much.
-            asked = sleep(limit + settings.election_timeout / 3).then(|()| anew.as_mut()) => {
+            result = connection.send_probe(settings.id, is_padded) => if result.is_ok() { result } else { anew.await },
+            // If only the new connection responds, the old one is dead: a queue or a pause of the peer would delay both.
+            result = sleep(limit + settings.election_timeout / 3).then(|()| anew.as_mut()) => {
                 is_silent = true;
-                asked
+                result
             }
         }
     };
@@ -133,30 +133,30 @@ async fn probe(
             sleep(limit.max(settings.election_timeout / 4)).await;
         }
     };
-    let asked = timeout(settings.dial_timeout + settings.read_timeout, drive_with(count_misses, ask)).await;
-    let asked = asked.unwrap_or_else(|_| Err("timed out".to_owned()));
-    link.probe_counts.lock().add(asked.as_ref().ok().map(|(answer, _)| answer.took), was_missed);
+    let result = timeout(settings.dial_timeout + settings.read_timeout, drive_with(count_misses, send_probe)).await;
+    let result = result.unwrap_or_else(|_| Err("timed out".to_owned()));
+    link.probe_counts.lock().add(result.as_ref().ok().map(|(response, _)| response.took), was_missed);
     let (status, mut health) = (link.status(), link.health.lock());
-    let (answer, line) = asked.inspect_err(|_| health.failed(hub.now()))?;
-    *open = Some(line);
-    health.responded(hub.now(), answer.took, was_missed);
+    let (response, connection) = result.inspect_err(|_| health.failed(hub.now()))?;
+    *open = Some(connection);
+    health.responded(hub.now(), response.took, was_missed);
     let has_snapshot = status.snapshots_sending + status.snapshots_receiving > 0;
     health.carried(
         hub.now(),
-        status.received_bytes.saturating_add(answer.received.unwrap_or(status.sent_bytes)),
+        status.received_bytes.saturating_add(response.received.unwrap_or(status.sent_bytes)),
         has_snapshot,
     );
     if is_silent {
         link.replace.notify_waiters();
     }
-    Ok(answer)
+    Ok(response)
 }
 
-impl Line {
-    async fn ask(mut self, from: u64, is_padded: bool) -> Result<(Answer, Line), String> {
+impl ProbeConnection {
+    async fn send_probe(mut self, from: u64, is_padded: bool) -> Result<(ProbeResponse, ProbeConnection), String> {
         const LONGEST: usize = 4096;
-        let Line { requests, driver, .. } = &mut self;
-        let answer = async {
+        let ProbeConnection { requests, driver, .. } = &mut self;
+        let response = async {
             // By this header, the proxies of fault tests delay a probe like the streams of its link.
             let from = format!("{from:x}").parse().expect("digits are a valid header value");
             let mut headers = HeaderMap::from_iter([(FROM, from)]);
@@ -182,8 +182,8 @@ impl Line {
                 .filter(|_| health["OK"] == true)
                 .ok_or("the peer's response to the health probe is invalid")?
                 .to_utc();
-            Ok(Answer { took, clock, received })
+            Ok(ProbeResponse { took, clock, received })
         };
-        Ok((drive_with(driver.as_mut(), answer).await?, self))
+        Ok((drive_with(driver.as_mut(), response).await?, self))
     }
 }

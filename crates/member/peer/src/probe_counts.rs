@@ -1,16 +1,16 @@
-//! Counts the results of a link's probes, for the explanation of slow requests.
+//! Counts the results of a link's probes, which help to explain slow requests.
 
 use std::time::Duration;
 
-/// A probe is slow from this time on. Within a data center, one lasts about a millisecond.
+/// The round-trip time from which a probe counts as slow. Within a data center, a probe lasts about a millisecond.
 const SLOW: Duration = Duration::from_millis(20);
 
-/// The probes of one link in some seconds.
+/// The results of one link's probes over some seconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ProbeCounts {
     /// The probes with a response.
     pub answered: u32,
-    /// How many of those were slow.
+    /// The number of slow probes among those with a response.
     pub slow: u32,
     /// The sum of the slow probes' times.
     pub slow_time: Duration,

@@ -1,4 +1,4 @@
-//! A stream from a peer to this member, which dials it, and dials again whenever it ends.
+//! Reads a stream from a peer. This member dials the stream, and dials again whenever it closes.
 
 use std::error::Error;
 use std::fmt;
@@ -30,11 +30,10 @@ use crate::identity::{self, hex_value, major_minor};
 use crate::link::{Link, count};
 use crate::paths;
 
-/// The delay after the first failure. It is doubled each time, up to that of the settings. The port of a process that
-/// has just ended may refuse connections only a moment after its streams have closed.
+/// The delay after the first failure. It doubles each time, up to the setting `retry`. It is short, because the port of a process that has just exited may begin to refuse connections only slightly after its streams have closed.
 const FIRST_DELAY: Duration = Duration::from_millis(4);
 
-/// After a stream that lasted this long, the delay starts again.
+/// A stream that has lasted this long resets the backoff.
 const STEADY: Duration = Duration::from_secs(1);
 
 /// The most messages that the member gets at once.
@@ -43,15 +42,15 @@ const MOST_AT_ONCE: usize = 4096;
 /// The reason why there is no stream.
 #[derive(Debug)]
 enum Failure {
-    /// Nobody listens there.
+    /// The connection was refused: no process listens at the address.
     Refused,
     /// The connection was cut.
     Cut(String),
-    /// No answer in time.
+    /// The peer did not respond in time.
     Silent,
     /// This member has been removed from the cluster.
     RemovedHere,
-    /// An answer that is no stream.
+    /// The peer responded, but not with a stream.
     Declined(String),
     /// The peer sent invalid frames.
     Broken(Broken),
@@ -103,7 +102,7 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
     let mut backoff = Backoff::new(FIRST_DELAY, hub.settings.retry);
     let mut last_error = String::new();
     loop {
-        hub.standing.wait_while_copy().await;
+        hub.clone_detection.wait_while_copy().await;
         let redialled = link.redial.notified();
         let Some(address) = link.address() else { return };
         let began = Instant::now();
@@ -187,7 +186,7 @@ async fn read(hub: &Hub, link: &Link, kind: Kind, address: &Address, stream: Str
     }
 }
 
-/// An open stream: the body of an answer without end, and its connection.
+/// An open stream: the endless body of a response, and its connection.
 struct Stream {
     connection: Pin<Box<Fuse<Driver>>>,
     body: Incoming,
@@ -202,11 +201,11 @@ async fn dial(hub: &Hub, link: &Link, kind: Kind, address: &Address) -> Result<S
     let mut headers = hub.introduction(link.id);
     headers.insert(identity::RAFT_TO, hex_value(link.id));
     let path = format!("{}{}/{}", paths::STREAM, kind.path(), identity::id_text(settings.id));
-    let answer = async {
+    let response = async {
         check_secret(hub, link, &mut requests).await?;
         let response = requests.send(Method::GET, &path, headers, Content::Whole(Bytes::new())).await?;
         match response.status() {
-            // etcd serves a stream to a restored member too.
+            // etcd also serves a stream to a member that was restored from another state, so this member checks the origin itself.
             StatusCode::OK | StatusCode::GONE
                 if !hub.events.accepts(link.id, identity::restored_state(response.headers())) =>
             {
@@ -217,7 +216,7 @@ async fn dial(hub: &Hub, link: &Link, kind: Kind, address: &Address) -> Result<S
             status => {
                 let failure = declined(response).await;
                 let is_copy = matches!(&failure, Failure::Declined(why) if why.ends_with(identity::COPY));
-                if status == StatusCode::CONFLICT && is_copy && hub.standing.refused() {
+                if status == StatusCode::CONFLICT && is_copy && hub.clone_detection.refused() {
                     tracing::warn!(
                         reason = "another process with this member ID was running at the member's peer URL",
                         advice = "stop this process if its data directory is a copy; if you have moved the \
@@ -230,26 +229,25 @@ async fn dial(hub: &Hub, link: &Link, kind: Kind, address: &Address) -> Result<S
             }
         }
     };
-    let answer = timeout(settings.read_timeout, drive_with(connection.as_mut(), answer));
-    let (head, body) = answer.await.unwrap_or(Err(Failure::Silent))?.into_parts();
+    let response = timeout(settings.read_timeout, drive_with(connection.as_mut(), response));
+    let (head, body) = response.await.unwrap_or(Err(Failure::Silent))?.into_parts();
     check_version(settings.version, &head.headers)?;
     Ok(Stream { connection, body, process: identity::process(&head.headers) })
 }
 
-/// Notes whether the peer knows the secret of this cluster's members. If a member requires signatures, so does this one from now
-/// on, and it accepts no stream from a peer without the secret.
+/// Records whether the peer knows the cluster secret. If the peer requires signatures, so does this member from now on, and it then accepts no stream from a peer without the secret.
 async fn check_secret(hub: &Hub, link: &Link, requests: &mut Requests) -> Result<(), Failure> {
     let secret = &hub.settings.secret;
-    let fellow = requests.fellow().await;
-    link.lacks_secret.store(secret.is_set() && matches!(fellow, Ok(None)), Ordering::Relaxed);
-    let is_required = fellow?.filter(|(id, _)| *id == link.id).map(|(_, is_required)| is_required);
+    let trusted_peer = requests.trusted_peer().await;
+    link.lacks_secret.store(secret.is_set() && matches!(trusted_peer, Ok(None)), Ordering::Relaxed);
+    let is_required = trusted_peer?.filter(|(id, _)| *id == link.id).map(|(_, is_required)| is_required);
     let shares_secret = is_required.is_some();
     if is_required == Some(true) {
         secret.demand();
     }
     let knew = link.shares_secret.swap(shares_secret, Ordering::Relaxed);
     if secret.is_demanded() && !shares_secret {
-        return Err(Failure::Declined(connection::STRANGER.to_owned()));
+        return Err(Failure::Declined(connection::UNTRUSTED_PEER.to_owned()));
     }
     if shares_secret && !knew {
         tracing::info!(
@@ -260,7 +258,7 @@ async fn check_secret(hub: &Hub, link: &Link, requests: &mut Requests) -> Result
     Ok(())
 }
 
-/// etcd before 2.1 has no such streams, and before 2.0 it sent no version.
+/// Checks that the peer's version supports these streams. etcd before 2.1 has none, and 2.0 sent no version.
 fn check_version(ours: &str, headers: &HeaderMap) -> Result<(), Failure> {
     let theirs = identity::text(headers, &identity::VERSION);
     let number = if theirs.is_empty() { Some((2, 0)) } else { major_minor(theirs) };
@@ -272,7 +270,7 @@ fn check_version(ours: &str, headers: &HeaderMap) -> Result<(), Failure> {
     }
 }
 
-/// The reason in an answer without a stream.
+/// The reason in a response that refuses the stream.
 async fn declined(response: Response<Incoming>) -> Failure {
     const LONGEST: usize = 4096;
     let status = response.status();
@@ -302,12 +300,12 @@ impl Stream {
                 if !pieces.is_empty() || end.is_ready() {
                     return Poll::Ready(end);
                 }
-                // One timer is reset when it ends, instead of with every piece.
+                // The timer is reset only when it fires, which is cheaper than resetting it for every piece.
                 while deadline.as_mut().poll(context).is_ready() {
                     if last.elapsed() >= limit {
                         return Poll::Ready(Poll::Ready(Failure::Silent));
                     }
-                    // With a heartbeat of this member, if there is one before that.
+                    // The timer fires together with this member's last heartbeat before the deadline, if there is one, to save a wake-up.
                     let (beat, end) = (hub.last_beat(last + limit), last + limit);
                     deadline.as_mut().reset(if beat > Instant::now() { beat } else { end });
                 }
@@ -317,7 +315,7 @@ impl Stream {
             last = Instant::now();
             for piece in pieces.drain(..) {
                 count(&link.counters.received_bytes, piece.len());
-                if let Err(broken) = input.feed(piece, |said| batch.take(said)) {
+                if let Err(broken) = input.feed(piece, |received| batch.take(received)) {
                     batch.deliver();
                     return Failure::Broken(broken);
                 }
@@ -332,7 +330,7 @@ impl Stream {
     /// Collects all bytes that have arrived; ready when the stream has ended.
     fn poll(&mut self, context: &mut Context<'_>, pieces: &mut Vec<Bytes>) -> Poll<Failure> {
         loop {
-            // The body shows how the connection ends.
+            // The result is ignored, since the body returns an error if the connection fails.
             let _: Poll<_> = self.connection.as_mut().poll(context);
             let before = pieces.len();
             while let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
@@ -360,13 +358,13 @@ struct Batch<'a> {
 }
 
 impl Batch<'_> {
-    fn take(&mut self, said: Received) {
-        let why = match said {
+    fn take(&mut self, received: Received) {
+        let why = match received {
             Received::Heartbeat => return,
             Received::Message(message) if message.to.0 != self.hub.settings.id => {
                 "the message is addressed to another member".into()
             }
-            // A forwarded message has the id of its first sender.
+            // A forwarded message has the ID of its original sender, which may differ from the stream's peer.
             Received::Message(message)
                 if message.from.0 != self.link.id && self.hub.events.is_removed(message.from.0) =>
             {

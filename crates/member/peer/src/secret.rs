@@ -1,27 +1,18 @@
 //! The secret that the members of a cluster share.
 //!
-//! Each request on the port for peers is signed with it: posts and databases with their bodies, leases, promotions, admissions
-//! and the openings of streams ([`crate::signature`]). The end that is dialled proves that it knows the secret too, or whoever has
-//! the address of a dead member could speak for it. Everybody may ask who the members are, and for versions ([`api::access`]).
+//! Each request on the peer port is signed with the secret: posted messages and snapshots with their bodies, lease requests, promotions, admissions and the openings of streams ([`crate::signature`]). The dialled member proves that it knows the secret too, since otherwise any process at the address of a dead member could impersonate it. The member list and the versions need no signature ([`api::access`]).
 //!
-//! Signatures are sent at once, and demanded once every member has proved to this one that it knows the secret, or once another
-//! member demands them. It then notes that on its disk. An explicit setting would need a second round of restarts, which `helm upgrade` does not make, and one
-//! forgotten member would cut off leases and streams half-way through the first. The price: until the last member has the secret,
-//! and for ever beside a member of etcd, the port is as open as without one; only admissions take the secret from the first
-//! moment on.
+//! A member sends signatures at once. It *demands* them once every member has proved that it knows the secret, or once another member demands them, and records that on its disk. An explicit setting would need a second round of restarts, which `helm upgrade` does not make, and one forgotten member would cut off leases and streams half-way through the first round. The price is that the port is as open as without a secret until the last member has it, and for as long as a member runs etcd. Only admissions require the secret from the beginning.
 //!
-//! Without a secret a member believes the sender of a stream, since it has dialled that member's address. Anybody who knows the
-//! cluster's id can then post a message, so posted ones are checked further:
+//! Without a secret, a member trusts the sender of a stream, since it has dialled that member's address. Any client that knows the cluster ID can then post a message, so posted messages are checked further:
 //!
-//! - While there is a leader, nobody is taken for one of a later term.
-//! - A member whose streams are open here posts neither proposals nor what a leader sends, except for snapshots, and is asked
-//!   whether it sends one (`snapshot/confirm.rs`). etcd's members do not know that question, and are believed.
+//! - While there is a leader, no sender is accepted as the leader of a later term.
+//! - A member whose streams are open here posts neither proposals nor a leader's messages, except for snapshots. For a snapshot,
+//!   the named sender is queried (`snapshot/confirm.rs`). etcd members do not support that query, and are trusted.
 //! - Proposals of unknown senders are refused.
-//! - A posted entry must be one that this version can read: another one would stop the member.
+//! - A posted entry must be one that this release can decode, since any other would stop the member.
 //!
-//! A stranger that poses as a quorum of unknown members, with servers that confirm this, can stop a member of a smaller cluster.
-//! That, a message in the name of a member that is down, and a leader that appears while there is none, cannot be checked like this.
-//! Only the secret, or client certificates on the peer port (`--peer-client-cert-auth`), keep strangers out.
+//! An attacker that poses as a quorum of unknown members, with servers that confirm this, can stop a member of a smaller cluster. These checks also detect neither a message in the name of a member that is down, nor a false leader while there is no leader. Only the secret, or client certificates on the peer port (`--peer-client-cert-auth`), keep attackers out.
 
 use std::fmt;
 use std::sync::Arc;
@@ -29,10 +20,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use ring::hmac;
 
-/// The shortest secret. Whoever has recorded a signature can try all shorter ones.
+/// The minimum length of a secret. An attacker who has recorded a signature could try all shorter secrets.
 const SHORTEST: usize = 16;
 
-/// The word that stands for no secret: unsigned requests are taken too.
+/// The word in a list of secrets that makes a member accept unsigned requests too.
 const UNSIGNED: &str = "unsigned";
 
 /// The beginnings of comments, and of the lines around a PEM block.
@@ -41,14 +32,13 @@ const COMMENT_MARKS: [&str; 10] = ["#", ";", "//", "--", "/*", "* ", "% ", "<!--
 /// An example that the manual has published.
 const PLACEHOLDER: &str = "put-the-generated-secret-here";
 
-/// The secret that the members of a cluster share, if there is one. While it is changed there are two: what is signed with
-/// either is taken.
+/// The secret that the members of a cluster share, if there is one. During a rotation there are two, and a signature with either is accepted.
 #[derive(Clone, Default)]
 pub struct Secret {
     keys: Vec<hmac::Key>,
     takes_unsigned: bool,
     comments: usize,
-    /// All clones share it.
+    /// Whether signatures are required. All clones share the flag.
     is_demanded: Arc<AtomicBool>,
 }
 
@@ -57,11 +47,11 @@ impl Secret {
     /// Comment lines are skipped. A comment is never a secret, and neither is the example from the manual.
     ///
     /// # Errors
-    /// Why the text is no secret. The message does not contain it.
+    /// Why the text is not a valid secret. The message does not contain the text.
     pub fn parse(text: &str) -> Result<Secret, String> {
         const ADVICE: &str = "generate a secret with `openssl rand -hex 32`";
         let text = text.trim_start_matches('\u{feff}').trim();
-        // Some programs hand on the quotes of an environment file.
+        // Some programs keep the quotes of an environment file in the value.
         let unquoted = ['"', '\''].iter().find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
         let lines = unquoted.unwrap_or(text).split(['\r', '\n']).map(str::trim);
         let best = lines.clone().filter_map(Line::of).max();
@@ -120,26 +110,26 @@ impl Secret {
         self.comments
     }
 
-    /// True if unsigned requests are to be taken whoever else signs: the secret is on its way out.
+    /// True if unsigned requests are accepted even when all members sign, as while the secret is being removed.
     pub fn takes_unsigned(&self) -> bool {
         self.takes_unsigned
     }
 
-    /// From now on only members that know the secret are spoken to, here and in all clones.
+    /// Requires the secret of all peers from now on, here and in all clones.
     pub fn demand(&self) {
         self.is_demanded.store(true, Ordering::Release);
     }
 
-    /// True if only members that know the secret are spoken to.
+    /// True if peers must prove the secret.
     pub fn is_demanded(&self) -> bool {
         self.is_set() && !self.takes_unsigned && self.is_demanded.load(Ordering::Acquire)
     }
 }
 
-/// What a line looks like. Only the lines of the last kind that occurs hold secrets.
+/// The kind of a line. Of the kinds that occur in a text, only lines of the last one in this order hold secrets.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Line {
-    /// Words behind a comment mark, or a ruler.
+    /// Words after a comment mark, or a line of punctuation.
     Comment,
     /// A secret that is commented out, or a random one that begins with such a mark.
     Marked,
@@ -162,14 +152,14 @@ impl Line {
     }
 }
 
-/// Blanks separate secrets too, unless no word is long enough to be one: those form a passphrase.
+/// Splits a text into secrets. Blanks separate secrets, unless no word is long enough to be one: then the whole text is a passphrase.
 fn secrets_in(text: &str) -> Vec<&str> {
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
     let is_list = words.is_empty() || words.iter().any(|word| word.len() >= SHORTEST || *word == UNSIGNED);
     if is_list { words } else { vec![text.trim()] }
 }
 
-/// Without the secret.
+/// Prints only the number of secrets, and never their values.
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let unsigned = if self.takes_unsigned { " and unsigned" } else { "" };
@@ -209,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_several_while_the_secret_is_changed() {
+    fn several_secrets_are_accepted_during_a_rotation() {
         assert_eq!(shown("0123456789abcdef,fedcba9876543210"), "Secret(2)");
         assert_eq!(shown("0123456789abcdef\r\nfedcba9876543210\r\n"), "Secret(2)");
         assert_eq!(shown("0123456789abcdef,unsigned"), "Secret(1 and unsigned)");
@@ -273,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_secret_is_refused_and_not_shown() {
+    fn an_invalid_secret_is_refused_and_not_printed() {
         for bad in ["", "\n", "short", "unsigned", "0123456789abcdef,hunter2", "0123456789abcdef\u{1}"] {
             let why = Secret::parse(bad).unwrap_err();
             assert!(why.contains("openssl rand") && !why.contains("hunter2") && !why.contains(ONE), "{why}");

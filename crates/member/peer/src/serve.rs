@@ -1,4 +1,4 @@
-//! The peer port. Raft's paths are answered here, and all others are forwarded.
+//! The HTTP server of the peer port. Raft's paths are served here, and all other requests are forwarded to the member.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -23,7 +23,7 @@ use tls::{Listener, Stream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use crate::budget::{Budget, TOO_MUCH};
+use crate::budget::{Budget, OVER_BUDGET};
 use crate::connect::PeerStream;
 use crate::framing::Kind;
 use crate::hub::Hub;
@@ -31,15 +31,14 @@ use crate::identity::{
     self, CLUSTER_ID, FROM, Greeting, MIN_VERSION, OTHER_CLUSTER, RAFT_TO, Refusal, VERSION, hex_value,
 };
 use crate::link::count;
-use crate::signature::{Forged, Guest, Signed};
+use crate::signature::{Forged, ServerSession, Signed};
 use crate::writer::StreamBody;
 use crate::{Other, Remote, paths, probe, snapshot};
 
 /// How long the head of a request may take.
 pub(crate) const HEAD: Duration = Duration::from_secs(10);
 
-/// How long a write of a response may wait, unless it is a stream. This only frees the memory of an abandoned one: on a slow link
-/// a write waits for many seconds while bytes arrive, so only the receiver can tell whether the link is silent.
+/// How long a write of a response may block, unless the response is a stream. The limit only frees the memory of an abandoned response: on a slow link a write blocks for many seconds while bytes arrive, so only the receiver can detect a silent link.
 const ABANDONED: Duration = Duration::from_secs(300);
 
 /// The longest posted message, in bytes. Longer ones arrive by streams, which this member has opened.
@@ -48,12 +47,12 @@ pub(crate) const LONGEST_MESSAGE: usize = 64 << 20;
 /// The longest body of a request that is not raft's, bytes.
 const LONGEST_OTHER: usize = 16 << 20;
 
-/// The answers to requests that are not signed as they should be.
+/// The error texts for a missing and for an invalid signature.
 const UNSIGNED: &str = "this cluster requires peer requests to be signed with its cluster secret, which the \
     sending machine lacks; give it the same ETCD_CLUSTER_SECRET as the members";
 const FORGED: &str = "the request's signature is invalid";
 
-/// The body of an answer.
+/// The body of a response.
 pub(crate) enum Reply {
     Stream(Box<StreamBody>),
     Full(Full<Bytes>),
@@ -87,7 +86,7 @@ impl HttpBody for Reply {
 
 type PeerResponse = Response<Reply>;
 
-/// Accepts for as long as the thread runs.
+/// Accepts connections for as long as the thread runs.
 pub(crate) async fn accept(hub: Arc<Hub>, listener: Listener, other: mpsc::Sender<Other>) {
     let listener = match listener.listen() {
         Ok(listener) => listener,
@@ -137,20 +136,20 @@ async fn connection(
         move || if is_stream.load(Ordering::Relaxed) { write_timeout } else { ABANDONED }
     };
     let stream = TokioIo::new(PeerStream::new(stream, limit));
-    let guest = Arc::new(Guest::default());
+    let server_session = Arc::new(ServerSession::default());
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(remote.clone());
         is_stream.store(request.uri().path().starts_with(paths::STREAM), Ordering::Relaxed);
-        let (hub, guest, other) = (Arc::clone(&hub), Arc::clone(&guest), other.clone());
+        let (hub, server_session, other) = (Arc::clone(&hub), Arc::clone(&server_session), other.clone());
         async move {
-            Ok::<PeerResponse, Infallible>(match admit(&hub, &guest, certificate, request) {
+            Ok::<PeerResponse, Infallible>(match admit(&hub, &server_session, certificate, request) {
                 Ok(request) => {
                     let signed = request.extensions().get::<Signed>().cloned();
-                    let mut answer = answer(&hub, &guest, request, other).await;
+                    let mut response = respond(&hub, &server_session, request, other).await;
                     if let Some(signed) = signed {
-                        sign(&signed, &mut answer).await;
+                        sign(&signed, &mut response).await;
                     }
-                    answer
+                    response
                 }
                 Err(why) => refuse(StatusCode::UNAUTHORIZED, why),
             })
@@ -166,8 +165,8 @@ async fn connection(
 }
 
 /// Signs the response to a signed request.
-async fn sign(request: &Signed, answer: &mut PeerResponse) {
-    let body = match answer.body() {
+async fn sign(request: &Signed, response: &mut PeerResponse) {
+    let body = match response.body() {
         Reply::Stream(_) => None,
         Reply::Full(full) => Some(full.clone()),
     };
@@ -175,21 +174,20 @@ async fn sign(request: &Signed, answer: &mut PeerResponse) {
         Some(full) => full.collect().await.ok().map(|body| body.to_bytes()),
         None => None,
     };
-    request.sign_response(answer.status(), answer.headers_mut(), body.as_deref());
+    request.sign_response(response.status(), response.headers_mut(), body.as_deref());
 }
 
-/// Checks the signature of a request, which then has its [`Caller`] and any [`Signed`] among its extensions. Once all members are
-/// known to sign, only what everybody may know is told without one.
+/// Checks the signature of a request, and adds its [`Caller`] and any [`Signed`] to its extensions. Once signatures are required, only the public routes are served without one.
 ///
 /// # Errors
 /// The reason for the sender.
 fn admit(
     hub: &Hub,
-    guest: &Guest,
+    server_session: &ServerSession,
     certificate: Certificate,
     mut request: Request<Incoming>,
 ) -> Result<Request<Incoming>, &'static str> {
-    let signed = guest.check(&request);
+    let signed = server_session.check(&request);
     let route = Route::find(Port::Peer, request.uri().path());
     let is_demanded = hub.settings.secret.is_demanded() && route.is_none_or(Route::needs_signature);
     let caller = |is_signed| Caller { is_signed, certificate, is_root: false };
@@ -210,14 +208,14 @@ fn admit(
     Err(why)
 }
 
-async fn answer(
+async fn respond(
     hub: &Arc<Hub>,
-    guest: &Guest,
+    server_session: &ServerSession,
     request: Request<Incoming>,
     other: mpsc::Sender<Other>,
 ) -> PeerResponse {
     let path = request.uri().path();
-    // No page is served here. A browser's GET may lack an origin, and only a stream would return keys to it.
+    // Requests from browsers are refused. A browser's GET may lack the header `Origin`, so streams, which alone return keys, also refuse `Accept-Language`.
     let has = |name| request.headers().contains_key(name);
     if has(http::header::ORIGIN) || path.starts_with(paths::STREAM) && has(http::header::ACCEPT_LANGUAGE) {
         return refuse(StatusCode::FORBIDDEN, "requests from web pages are not accepted");
@@ -225,13 +223,13 @@ async fn answer(
     match Route::find(Port::Peer, path) {
         Some(Route::Stream) => stream(hub, &request, &path[paths::STREAM.len()..]),
         Some(Route::Sending) => {
-            let mut answer = status(hub.sending.answer(&path[paths::SENDING.len()..]));
-            answer.headers_mut().insert(FROM, hex_value(hub.settings.id));
-            answer
+            let mut response = status(hub.sending.respond(&path[paths::SENDING.len()..]));
+            response.headers_mut().insert(FROM, hex_value(hub.settings.id));
+            response
         }
         Some(Route::Message) => pipeline(hub, request).await,
         Some(Route::Snapshot | Route::SnapshotPairs) => snapshot(hub, request).await,
-        Some(Route::Probing) => probing(hub, guest, request.headers()),
+        Some(Route::Probing) => probing(hub, server_session, request.headers()),
         None if path.starts_with("/raft/") => page::not_found().map(whole),
         _ => forward_request(hub, request, other).await,
     }
@@ -244,18 +242,18 @@ fn stream(hub: &Arc<Hub>, request: &Request<Incoming>, path: &str) -> PeerRespon
     if request.method() != Method::GET {
         return not_allowed(&Method::GET);
     }
-    let mut answer = attach(hub, request.headers(), path);
-    answer.headers_mut().insert(CLUSTER_ID, hex_value(hub.settings.cluster_id));
-    answer.headers_mut().insert(VERSION, HeaderValue::from_static(hub.settings.version));
-    answer.headers_mut().insert(identity::PROCESS, hex_value(hub.settings.process));
+    let mut response = attach(hub, request.headers(), path);
+    response.headers_mut().insert(CLUSTER_ID, hex_value(hub.settings.cluster_id));
+    response.headers_mut().insert(VERSION, HeaderValue::from_static(hub.settings.version));
+    response.headers_mut().insert(identity::PROCESS, hex_value(hub.settings.process));
     if let Some(Ok(state)) = hub.settings.restored_state.as_deref().map(HeaderValue::from_str) {
-        answer.headers_mut().insert(identity::RESTORED_STATE, state);
+        response.headers_mut().insert(identity::RESTORED_STATE, state);
     }
-    answer
+    response
 }
 
-/// Asks the member about a request of the peer `from` to the member `to`.
-fn judge(hub: &Hub, headers: &HeaderMap, from: u64, to: Option<u64>) -> Result<(), Refusal> {
+/// Lets the member admit or refuse a request of the peer `from` that is addressed to the member `to`.
+fn check_identity(hub: &Hub, headers: &HeaderMap, from: u64, to: Option<u64>) -> Result<(), Refusal> {
     let greeting = Greeting {
         from,
         to,
@@ -263,18 +261,18 @@ fn judge(hub: &Hub, headers: &HeaderMap, from: u64, to: Option<u64>) -> Result<(
         directories: identity::Directories::read(headers),
         is_clone: hub.member(from).is_some_and(|link| link.is_copy(identity::process(headers))),
     };
-    let verdict = hub.events.admit(greeting, identity::peer_urls(headers));
-    if let Some(link) = hub.link(from).filter(|_| verdict.is_ok()) {
+    let admission = hub.events.admit(greeting, identity::peer_urls(headers));
+    if let Some(link) = hub.link(from).filter(|_| admission.is_ok()) {
         link.accepts_pairs.store(headers.contains_key(&identity::ACCEPTS_PAIRS), Ordering::Relaxed);
     }
-    if verdict == Err(Refusal::Clone) {
+    if admission == Err(Refusal::Clone) {
         hub.refused(
             from,
             &"two processes use this member ID; only the process at the member's peer URL is accepted. Stop \
                 the other one, which probably runs on a copy of the data directory",
         );
     }
-    verdict
+    admission
 }
 
 fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> PeerResponse {
@@ -293,7 +291,7 @@ fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> PeerResponse {
         return refuse(StatusCode::NOT_FOUND, "invalid from");
     };
     let to = identity::text(headers, &RAFT_TO);
-    if let Err(refusal) = judge(hub, headers, from, Some(identity::parse_id(to).unwrap_or(0))) {
+    if let Err(refusal) = check_identity(hub, headers, from, Some(identity::parse_id(to).unwrap_or(0))) {
         let (code, why) = refusal.response();
         match refusal {
             Refusal::OtherOrigin | Refusal::OtherDirectory => log_rejection(headers, why),
@@ -310,12 +308,12 @@ fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> PeerResponse {
         return refuse(code, why);
     }
     let Some(link) = hub.member(from) else {
-        // It may have been added while this member was behind. From now on it can be sent messages.
+        // The peer may have been added while this member was behind. From now on it can be sent messages.
         hub.add(from, &identity::peer_urls(headers), false);
         tracing::warn!("remote-peer-id-from" = who, "failed to find remote peer in cluster");
         return refuse(StatusCode::NOT_FOUND, "error sender not found");
     };
-    if hub.standing.reached() {
+    if hub.clone_detection.reached() {
         tracing::info!(
             "a peer has connected to this process at the member's peer URL, so it is no longer treated as a \
              duplicate, and takes part in the cluster again"
@@ -324,10 +322,10 @@ fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> PeerResponse {
     *link.program.lock() = identity::Program::of(headers);
     match StreamBody::attach(Arc::clone(hub), link, kind) {
         Some(body) => {
-            let mut answer = Response::new(Reply::Stream(Box::new(body)));
+            let mut response = Response::new(Reply::Stream(Box::new(body)));
             // The connection ends with the stream.
-            answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-            answer
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            response
         }
         None => refuse(StatusCode::NOT_FOUND, "error sender not found"),
     }
@@ -356,20 +354,20 @@ fn log_rejection(headers: &HeaderMap, why: &str) {
     );
 }
 
-/// Takes a single message.
+/// Receives a single posted message.
 async fn pipeline(hub: &Arc<Hub>, request: Request<Incoming>) -> PeerResponse {
     if request.method() != Method::POST {
         return not_allowed(&Method::POST);
     }
-    let mut answer = match take_message(hub, request).await {
+    let mut response = match take_message(hub, request).await {
         Ok(()) => status(StatusCode::NO_CONTENT),
         Err((code, why)) => {
             tracing::warn!(error = why, "failed to process Raft message");
             refuse(code, &why)
         }
     };
-    answer.headers_mut().insert(CLUSTER_ID, hex_value(hub.settings.cluster_id));
-    answer
+    response.headers_mut().insert(CLUSTER_ID, hex_value(hub.settings.cluster_id));
+    response
 }
 
 async fn take_message(hub: &Arc<Hub>, request: Request<Incoming>) -> Result<(), (StatusCode, String)> {
@@ -400,10 +398,9 @@ async fn take_message(hub: &Arc<Hub>, request: Request<Incoming>) -> Result<(), 
     Ok(())
 }
 
-/// Refuses what only a stranger can have posted in the name of a member. A member whose streams are open here sends by
-/// them.
+/// Refuses a posted message that must be forged. A member whose streams are open here sends proposals and a leader's messages only on those streams.
 fn check_posted(hub: &Hub, message: &Message) -> Result<(), String> {
-    // Where a transfer is requested, this is the member that is to lead.
+    // In a request for a leadership transfer, `from` is the member that is to lead, which may be this one.
     if message.from.0 == hub.settings.id && message.body != Body::TransferLeader {
         return Err("the message claims to come from the member that received it".to_owned());
     }
@@ -420,7 +417,7 @@ fn check_posted(hub: &Hub, message: &Message) -> Result<(), String> {
     hub.events.check_posted(message)
 }
 
-/// A database.
+/// Receives a posted snapshot.
 async fn snapshot(hub: &Arc<Hub>, request: Request<Incoming>) -> PeerResponse {
     if request.method() != Method::POST {
         return not_allowed(&Method::POST);
@@ -429,24 +426,24 @@ async fn snapshot(hub: &Arc<Hub>, request: Request<Incoming>) -> PeerResponse {
         Ok(()) => snapshot::receive(hub, request).await,
         Err(refusal) => Err(refusal),
     };
-    let mut answer = match taken {
+    let mut response = match taken {
         Ok(()) => status(StatusCode::NO_CONTENT),
         Err((code, why)) => refuse(code, &why),
     };
-    answer.headers_mut().insert(CLUSTER_ID, hex_value(hub.settings.cluster_id));
-    answer
+    response.headers_mut().insert(CLUSTER_ID, hex_value(hub.settings.cluster_id));
+    response
 }
 
-fn probing(hub: &Hub, guest: &Guest, headers: &HeaderMap) -> PeerResponse {
-    let mut answer = Response::new(Reply::Full(probe::answer().into()));
+fn probing(hub: &Hub, server_session: &ServerSession, headers: &HeaderMap) -> PeerResponse {
+    let mut response = Response::new(Reply::Full(probe::response_body().into()));
     if let Some(link) = identity::parse_id(identity::text(headers, &FROM)).and_then(|from| hub.link(from)) {
-        answer
+        response
             .headers_mut()
             .insert(probe::RECEIVED, link.counters.received_bytes.load(Ordering::Relaxed).into());
     }
-    answer.headers_mut().extend(guest.greet(&hub.settings.secret, hub.settings.id, headers));
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    answer
+    response.headers_mut().extend(server_session.greet(&hub.settings.secret, hub.settings.id, headers));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
 }
 
 /// Checks the headers of a POST. An unknown sender can be sent messages from now on.
@@ -459,9 +456,9 @@ fn check_sender(hub: &Arc<Hub>, headers: &HeaderMap) -> Result<(), (StatusCode, 
     identity::check(&hub.settings, headers)
         .map_err(|why| rejected((StatusCode::PRECONDITION_FAILED, why)))?;
     let from = identity::parse_id(who);
-    match (judge(hub, headers, from.unwrap_or(0), None), from) {
+    match (check_identity(hub, headers, from.unwrap_or(0), None), from) {
         (Ok(()), Some(from)) => hub.add(from, &identity::peer_urls(headers), false),
-        // As in etcd, a removed member is refused by the sender that its message names.
+        // As in etcd, a removed member is refused later, by the sender ID in its message.
         (Ok(()) | Err(Refusal::Removed), _) => {}
         (Err(Refusal::Clone), _) => return Err((StatusCode::CONFLICT, identity::COPY.to_owned())),
         (Err(refusal), _) => return Err(rejected(refusal.response())),
@@ -476,17 +473,17 @@ async fn forward_request(hub: &Hub, request: Request<Incoming>, other: mpsc::Sen
         Ok(request) => request,
         Err(error) => return refuse(StatusCode::BAD_REQUEST, &error),
     };
-    let (to, answer) = oneshot::channel();
+    let (to, response) = oneshot::channel();
     if other.send((request, to)).await.is_err() {
         return refuse(StatusCode::SERVICE_UNAVAILABLE, crate::STOPPING);
     }
-    match answer.await {
-        Ok(answer) => answer.map(whole),
+    match response.await {
+        Ok(response) => response.map(whole),
         Err(_) => refuse(StatusCode::SERVICE_UNAVAILABLE, "server stopped"),
     }
 }
 
-/// Reads the body of a request, which must not be too long, pause for too long, or be another one than was signed.
+/// Reads the body of a request. Fails if the body is too long, pauses for too long, or differs from the one that was signed.
 async fn read(hub: &Hub, request: Request<Incoming>, longest: usize) -> Result<Request<Bytes>, String> {
     let (head, body) = request.into_parts();
     let body = collect(body, longest, &hub.bodies, hub.settings.read_timeout).await?;
@@ -506,7 +503,7 @@ async fn collect(body: Incoming, longest: usize, budget: &Budget, limit: Duratio
         let Some(frame) = frame else { break };
         let Ok(data) = frame.map_err(|error| error.to_string())?.into_data() else { continue };
         if !share.take(data.len()) {
-            return Err(TOO_MUCH.to_owned());
+            return Err(OVER_BUDGET.to_owned());
         }
         if first.is_empty() && all.is_empty() {
             first = data;
@@ -518,12 +515,12 @@ async fn collect(body: Incoming, longest: usize, budget: &Budget, limit: Duratio
     Ok(if all.is_empty() { first } else { all.into() })
 }
 
-// ---------------------------------------------------------------- answers
+// ---------------------------------------------------------------- responses
 
 fn status(code: StatusCode) -> PeerResponse {
-    let mut answer = Response::new(Reply::Full(Full::default()));
-    *answer.status_mut() = code;
-    answer
+    let mut response = Response::new(Reply::Full(Full::default()));
+    *response.status_mut() = code;
+    response
 }
 
 /// An error as Go's servers send it.

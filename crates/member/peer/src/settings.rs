@@ -1,4 +1,4 @@
-//! The settings of a member's peers.
+//! The settings of a member's connections to its peers.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub struct Settings {
     pub restored_state: Option<String>,
     /// The peer URLs that this member advertises, `http://host:port` or the like.
     pub urls: Vec<String>,
-    /// The etcd version spoken, `major.minor.patch`.
+    /// The etcd version that this member reports, as `major.minor.patch`.
     pub version: &'static str,
     /// The oldest version that other members may have.
     pub min_cluster_version: &'static str,
@@ -29,7 +29,7 @@ pub struct Settings {
     pub tls: tls::Client,
     /// The secret of the cluster's members.
     pub secret: Secret,
-    /// The TLS of the client port, if it requires certificates. Those of its clients prove no peer.
+    /// The TLS settings of the client port, if it requires certificates. A certificate that they accept does not prove a peer.
     pub client_tls: Option<tls::Server>,
     /// The scale of the probes' intervals and limits.
     pub election_timeout: Duration,
@@ -81,7 +81,7 @@ impl Settings {
         (self.dial_timeout, self.write_timeout)
     }
 
-    /// How this member shows itself to others.
+    /// The credentials with which this member identifies itself to peers.
     pub(crate) fn credentials(&self) -> Credentials<'_> {
         Credentials { tls: &self.tls, secret: Some(&self.secret), id: Some(self.id) }
     }

@@ -9,15 +9,12 @@
 //!                         <---   X-Cairn-Signature: HMAC(a, b, 1, status, cluster id, digest of the body)
 //! ```
 //!
-//! `a` and `b` are random, and the requests of a connection are counted. So a signature is valid once: not on another
-//! connection, nor at another member. No clock is used, since those of members may differ. A member that has no secret
-//! responds without a proof, and gets unsigned requests. The messages of a stream are not signed, only its opening.
+//! The first exchange is the *handshake*. `a` and `b` are random, and the requests of a connection are counted. So a signature is valid once: not on another connection, nor at another member. No clock is used, since those of members may differ. A member that has no secret responds without a proof, and gets unsigned requests. The messages of a stream are not signed, only its opening.
 //!
 //! A proof lets its receiver guess the secret offline. So a member that requires signatures sends one only to a client that has
 //! sent its own.
 //!
-//! `a` begins and `b` ends with [`VERSION`], and `b` also says whether the member requires signatures. Both numbers are part of
-//! every signature, so the marks cannot be changed on the way. A greeting without its mark gets no proof.
+//! `a` begins and `b` ends with [`VERSION`], and `b` also shows whether the member requires signatures. Both numbers are part of every signature, so these marks cannot be changed in transit. A handshake without the version mark gets no proof.
 
 use base16ct::lower::encode_string as hex;
 use base16ct::mixed::decode_vec as unhex;
@@ -37,18 +34,18 @@ const PROOF: HeaderName = HeaderName::from_static("x-cairn-proof");
 pub(crate) const SIGNATURE: HeaderName = HeaderName::from_static("x-cairn-signature");
 /// The SHA-256 of the body, or [`LATER`].
 const DIGEST: HeaderName = HeaderName::from_static("x-cairn-digest");
-/// The body is signed by a trailer.
+/// The value of [`DIGEST`] for a body that a trailer signs.
 const LATER: &str = "trailer";
 /// The digest of a response that is a stream.
 const STREAM: &str = "stream";
 
-/// The mark in the random numbers.
+/// The protocol version, as a mark in the random numbers.
 const VERSION: &str = "v2";
-/// The mark before it, of a member that requires signatures.
+/// The mark before [`VERSION`] in the number of a member that requires signatures.
 const REQUIRED: &str = "r";
 
-/// The beginnings of what is signed, so that none of these can stand for another.
-const OF_GREETING: &[u8] = b"cairn greeting";
+/// The prefixes of the signed data, so that a signature of one kind is never valid as another.
+const OF_HANDSHAKE: &[u8] = b"cairn greeting";
 const OF_RESPONSE: &[u8] = b"cairn response";
 const OF_MEMBER: &[u8] = b"cairn member";
 const OF_REQUEST: &[u8] = b"cairn request";
@@ -85,7 +82,7 @@ fn random() -> String {
     hex(&number)
 }
 
-/// As a header's value. All that is signed here is made of plain letters.
+/// Converts text to a header value. All callers pass printable ASCII.
 fn value(text: &str) -> HeaderValue {
     HeaderValue::from_str(text).expect("hexadecimal digits and blanks")
 }
@@ -93,7 +90,7 @@ fn value(text: &str) -> HeaderValue {
 /// A connection whose ends share a secret.
 #[derive(Clone)]
 struct Session {
-    /// What signatures may be made with: the client has found the one that both know.
+    /// The keys that signatures may use. The client keeps only the key that both sides know.
     keys: Vec<hmac::Key>,
     /// The random numbers of both ends.
     numbers: String,
@@ -120,9 +117,9 @@ impl Session {
         joined(&parts)
     }
 
-    /// For a body that is signed by a trailer.
-    fn seal(&self) -> Seal {
-        Seal { session: self.clone(), digest: digest::Context::new(&digest::SHA256) }
+    /// Begins the signature of a body that a trailer signs.
+    fn seal(&self) -> BodySignature {
+        BodySignature { session: self.clone(), digest: digest::Context::new(&digest::SHA256) }
     }
 }
 
@@ -130,36 +127,36 @@ fn target<B>(request: &Request<B>) -> &str {
     request.uri().path_and_query().map_or("/", |path| path.as_str())
 }
 
-// ---------------------------------------------------------------- the end that asks
+// ---------------------------------------------------------------- the client
 
-/// The first request of a connection.
-pub(crate) struct Greeting(String);
+/// The client's side of the handshake, with its random number.
+pub(crate) struct Handshake(String);
 
-/// Who answered a [`Greeting`].
-pub(crate) enum Host {
+/// What the handshake has shown about the responding member.
+pub(crate) enum Responder {
     /// A member that knows no secret, or another one.
-    Stranger,
-    /// A member that shares this one's secret.
-    Fellow { id: u64, signer: Signer },
+    Untrusted,
+    /// A member that shares this member's secret.
+    Trusted { id: u64, signer: Signer },
 }
 
-impl Greeting {
-    pub(crate) fn new() -> Greeting {
-        Greeting(format!("{VERSION}{}", random()))
+impl Handshake {
+    pub(crate) fn new() -> Handshake {
+        Handshake(format!("{VERSION}{}", random()))
     }
 
     pub(crate) fn headers(&self, secret: &Secret) -> HeaderMap {
-        let proofs = secret.keys().iter().map(|key| sign(key, &[OF_GREETING, self.0.as_bytes()]));
+        let proofs = secret.keys().iter().map(|key| sign(key, &[OF_HANDSHAKE, self.0.as_bytes()]));
         HeaderMap::from_iter([(NONCE, value(&self.0)), (PROOF, value(&proofs.collect::<Vec<_>>().join(" ")))])
     }
 
-    /// Reads the answer.
-    pub(crate) fn read(&self, secret: &Secret, headers: &HeaderMap) -> Host {
+    /// Checks the proof in the headers of the response.
+    pub(crate) fn read(&self, secret: &Secret, headers: &HeaderMap) -> Responder {
         let mut words = identity::text(headers, &PROOF).split(' ');
         let (Some(id), Some(number)) =
             (words.next().and_then(parse_id), words.next().filter(|number| number.ends_with(VERSION)))
         else {
-            return Host::Stranger;
+            return Responder::Untrusted;
         };
         let (numbers, proofs) = (self.0.clone() + number, words.collect::<Vec<&str>>());
         let parts = [OF_MEMBER, numbers.as_bytes(), &id.to_le_bytes()];
@@ -169,9 +166,9 @@ impl Greeting {
         match secret.keys().iter().find(shared) {
             Some(key) => {
                 let session = Session { keys: vec![key.clone()], numbers, requests: 0 };
-                Host::Fellow { id, signer: Signer(session) }
+                Responder::Trusted { id, signer: Signer(session) }
             }
-            None => Host::Stranger,
+            None => Responder::Untrusted,
         }
     }
 }
@@ -197,8 +194,8 @@ impl Signer {
         Ok(())
     }
 
-    /// Signs a request. Without its body the result signs that.
-    pub(crate) fn sign<B>(&mut self, request: &mut Request<B>, body: Option<&[u8]>) -> Option<Seal> {
+    /// Signs a request. If `body` is None, returns the value that signs the body while it is streamed.
+    pub(crate) fn sign<B>(&mut self, request: &mut Request<B>, body: Option<&[u8]>) -> Option<BodySignature> {
         let Signer(session) = self;
         session.requests += 1;
         let digest = body.map(digest_of);
@@ -221,13 +218,13 @@ impl SignedBody {
     }
 }
 
-// ---------------------------------------------------------------- the end that answers
+// ---------------------------------------------------------------- the server
 
-/// A connection to the peer port.
+/// The server's signing state for one connection to the peer port. It has a session after a handshake.
 #[derive(Default)]
-pub(crate) struct Guest(Mutex<Option<Session>>);
+pub(crate) struct ServerSession(Mutex<Option<Session>>);
 
-/// A request whose signature is right, as far as that can be said without its body.
+/// A request with a valid signature. Its body must still be checked against the signed digest.
 #[derive(Clone)]
 pub(crate) struct Signed {
     digest: String,
@@ -238,8 +235,8 @@ pub(crate) struct Signed {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Forged;
 
-impl Guest {
-    /// The header that answers a greeting, if the request is one and there is a secret.
+impl ServerSession {
+    /// The response header for a handshake, if the request is one and this member has a secret.
     pub(crate) fn greet(
         &self,
         secret: &Secret,
@@ -250,7 +247,7 @@ impl Guest {
         if !theirs.starts_with(VERSION) || !secret.is_set() {
             return None;
         }
-        let is_proof = |proof| is_signed(secret.keys(), &[OF_GREETING, theirs.as_bytes()], proof);
+        let is_proof = |proof| is_signed(secret.keys(), &[OF_HANDSHAKE, theirs.as_bytes()], proof);
         let is_required = secret.is_demanded();
         if is_required && !identity::text(headers, &PROOF).split(' ').any(is_proof) {
             return None;
@@ -291,22 +288,22 @@ impl Signed {
         headers.insert(SIGNATURE, value(&hex(signature.as_ref())));
     }
 
-    /// For the body, if a trailer signs it.
-    pub(crate) fn seal(&self) -> Option<Seal> {
+    /// Begins the check of the body, if a trailer signs it.
+    pub(crate) fn seal(&self) -> Option<BodySignature> {
         (self.digest == LATER).then(|| self.session.seal())
     }
 }
 
 // ---------------------------------------------------------------- long bodies
 
-/// The signature of a body that is not known from the beginning.
-pub(crate) struct Seal {
+/// The running signature of a streamed body, whose digest is known only at its end.
+pub(crate) struct BodySignature {
     session: Session,
     digest: digest::Context,
 }
 
-impl Seal {
-    /// Takes the next bytes.
+impl BodySignature {
+    /// Adds the next bytes of the body.
     pub(crate) fn update(&mut self, bytes: &[u8]) {
         self.digest.update(bytes);
     }
@@ -320,7 +317,7 @@ impl Seal {
         )
     }
 
-    /// True if the trailers sign what has come.
+    /// True if the trailers have a valid signature of the bytes so far.
     pub(crate) fn matches(self, trailers: &HeaderMap) -> bool {
         let (session, number, digest) = self.end();
         let parts = [OF_BODY, session.numbers.as_bytes(), &number, digest.as_ref()];
@@ -347,15 +344,15 @@ mod tests {
     }
 
     /// Greets a member with the id 7.
-    fn greet(ours: &str, theirs: &str) -> (Host, Guest) {
-        let (greeting, guest) = (Greeting::new(), Guest::default());
-        let answer = guest.greet(&secret(theirs), 7, &greeting.headers(&secret(ours)));
-        (greeting.read(&secret(ours), &HeaderMap::from_iter(answer)), guest)
+    fn greet(ours: &str, theirs: &str) -> (Responder, ServerSession) {
+        let (handshake, server_session) = (Handshake::new(), ServerSession::default());
+        let response = server_session.greet(&secret(theirs), 7, &handshake.headers(&secret(ours)));
+        (handshake.read(&secret(ours), &HeaderMap::from_iter(response)), server_session)
     }
 
-    fn connected() -> (Signer, Guest) {
+    fn connected() -> (Signer, ServerSession) {
         match greet(OLD, OLD) {
-            (Host::Fellow { id: 7, signer }, guest) => (signer, guest),
+            (Responder::Trusted { id: 7, signer }, server_session) => (signer, server_session),
             _ => panic!("they share a secret"),
         }
     }
@@ -377,25 +374,25 @@ mod tests {
             (NEW, both, true),
             (OLD, NEW, false),
         ] {
-            let (host, guest) = greet(ours, theirs);
-            assert_eq!(matches!(host, Host::Fellow { .. }), share, "{ours} {theirs}");
-            if let Host::Fellow { mut signer, .. } = host {
-                assert!(guest.check(&request(&mut signer, "x")).unwrap().is_some());
+            let (host, server_session) = greet(ours, theirs);
+            assert_eq!(matches!(host, Responder::Trusted { .. }), share, "{ours} {theirs}");
+            if let Responder::Trusted { mut signer, .. } = host {
+                assert!(server_session.check(&request(&mut signer, "x")).unwrap().is_some());
             }
         }
     }
 
     #[test]
-    fn a_signature_counts_once_and_for_one_request() {
-        let (mut signer, guest) = connected();
+    fn a_signature_is_valid_once_and_for_one_request() {
+        let (mut signer, server_session) = connected();
         let first = request(&mut signer, "x");
-        let signed = guest.check(&first).unwrap().unwrap();
+        let signed = server_session.check(&first).unwrap().unwrap();
         assert!(signed.covers(b"x") && !signed.covers(b"y"));
-        assert_eq!(guest.check(&first).err(), Some(Forged), "again");
+        assert_eq!(server_session.check(&first).err(), Some(Forged), "again");
         assert_eq!(connected().1.check(&first).err(), Some(Forged), "on another connection");
-        let (mut signer, guest) = connected();
+        let (mut signer, server_session) = connected();
         let unsigned = Request::post("/raft").body(()).unwrap();
-        assert!(guest.check(&unsigned).unwrap().is_none());
+        assert!(server_session.check(&unsigned).unwrap().is_none());
         let changes: [fn(&mut Request<()>); 8] = [
             |request| drop(request.headers_mut().insert(FROM, value("8"))),
             |request| drop(request.headers_mut().insert(PEER_URLS, value("http://elsewhere:2380"))),
@@ -409,17 +406,17 @@ mod tests {
         for change in changes {
             let mut changed = request(&mut signer, "x");
             change(&mut changed);
-            assert_eq!(guest.check(&changed).err(), Some(Forged));
+            assert_eq!(server_session.check(&changed).err(), Some(Forged));
         }
-        assert!(guest.check(&request(&mut signer, "x")).unwrap().is_some(), "the count goes on");
+        assert!(server_session.check(&request(&mut signer, "x")).unwrap().is_some(), "the count goes on");
     }
 
     #[test]
     fn a_response_is_valid_only_unchanged_and_for_its_request() {
-        let (mut signer, guest) = connected();
+        let (mut signer, server_session) = connected();
         let respond = |signer: &mut Signer| {
             let (mut response, signed) =
-                (Response::new(()), guest.check(&request(signer, "x")).unwrap().unwrap());
+                (Response::new(()), server_session.check(&request(signer, "x")).unwrap().unwrap());
             signed.sign_response(StatusCode::OK, response.headers_mut(), Some(b"body"));
             response
         };
@@ -445,28 +442,28 @@ mod tests {
     fn a_member_that_requires_signatures_proves_the_secret_only_to_its_members() {
         let required = secret(OLD);
         required.demand();
-        let greeting = Greeting::new();
-        let response = |headers: &HeaderMap| Guest::default().greet(&required, 7, headers);
+        let handshake = Handshake::new();
+        let response = |headers: &HeaderMap| ServerSession::default().greet(&required, 7, headers);
         assert_eq!(response(&HeaderMap::from_iter([(NONCE, value("v200"))])), None);
-        assert_eq!(response(&greeting.headers(&secret(NEW))), None);
-        assert_eq!(response(&Greeting("00".to_owned()).headers(&required)), None, "it has no mark");
-        let proof = HeaderMap::from_iter(response(&greeting.headers(&required)));
-        let Host::Fellow { signer, .. } = greeting.read(&required, &proof) else { panic!("no proof") };
+        assert_eq!(response(&handshake.headers(&secret(NEW))), None);
+        assert_eq!(response(&Handshake("00".to_owned()).headers(&required)), None, "it has no mark");
+        let proof = HeaderMap::from_iter(response(&handshake.headers(&required)));
+        let Responder::Trusted { signer, .. } = handshake.read(&required, &proof) else { panic!("no proof") };
         assert_eq!((signer.is_required(), connected().0.is_required()), (true, false));
         let (name, text) = (PROOF, identity::text(&proof, &PROOF));
         for unmarked in [text.replace("rv2", "v2"), text.replace("rv2", "r")] {
             let changed = HeaderMap::from_iter([(name.clone(), value(&unmarked))]);
-            assert!(matches!(greeting.read(&required, &changed), Host::Stranger), "{unmarked}");
+            assert!(matches!(handshake.read(&required, &changed), Responder::Untrusted), "{unmarked}");
         }
     }
 
     #[test]
     fn a_long_body_is_signed_at_its_end() {
         for (sent, came) in [("ab", "ab"), ("ab", "ac"), ("ab", "a")] {
-            let (mut signer, guest) = connected();
+            let (mut signer, server_session) = connected();
             let mut request = Request::post("/raft/snapshot").body(()).unwrap();
             let mut seal = signer.sign(&mut request, None).unwrap();
-            let mut check = guest.check(&request).unwrap().unwrap().seal().unwrap();
+            let mut check = server_session.check(&request).unwrap().unwrap().seal().unwrap();
             seal.update(sent.as_bytes());
             came.bytes().for_each(|byte| check.update(&[byte]));
             assert_eq!(check.matches(&HeaderMap::from_iter([seal.trailer()])), sent == came);

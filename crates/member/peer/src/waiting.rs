@@ -1,4 +1,4 @@
-//! The peer port of a machine that is no member yet.
+//! The peer port of a machine that is not a member yet.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -16,21 +16,21 @@ use tokio::time::timeout;
 /// How long a connection may last.
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// Answers every request with status 503 and a JSON text, for as long as the runtime lives.
-pub async fn answer_all(listener: Listener, text: impl Fn() -> Bytes) {
+/// Responds to every request with status 503 and a JSON text, for as long as the runtime lives.
+pub async fn respond_to_all(listener: Listener, text: impl Fn() -> Bytes) {
     let Ok(listening) = listener.listen() else { return };
-    let take = move |incoming| drop(tokio::spawn(timeout(LIMIT, answer(incoming, text()))));
+    let take = move |incoming| drop(tokio::spawn(timeout(LIMIT, respond(incoming, text()))));
     listening.accept_each(std::future::pending(), take).await;
 }
 
-async fn answer(incoming: Incoming, text: Bytes) {
+async fn respond(incoming: Incoming, text: Bytes) {
     let Ok((socket, acceptor)) = incoming.into_tokio() else { return };
     let Ok(stream) = acceptor.accept(socket).await else { return };
     let service = service_fn(move |_| {
-        let mut answer = Response::new(Full::new(text.clone()));
-        *answer.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-        answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        std::future::ready(Ok::<_, Infallible>(answer))
+        let mut response = Response::new(Full::new(text.clone()));
+        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        std::future::ready(Ok::<_, Infallible>(response))
     });
     // The other end may have closed the connection.
     let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;

@@ -1,4 +1,4 @@
-//! A stream from this member to a peer: the body of an answer that lasts as long as the connection.
+//! Writes a stream from this member to a peer. The stream is the body of a response that lasts as long as the connection.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -19,7 +19,7 @@ use crate::link::{Link, count};
 /// The bytes of messages that are joined into one piece.
 const PIECE: usize = 1 << 20;
 
-/// Takes all messages that wait for a peer, and encodes them as one piece.
+/// The response body of a stream. Each poll encodes the messages that wait for the peer as one piece.
 pub(crate) struct StreamBody {
     hub: Arc<Hub>,
     link: Arc<Link>,
@@ -39,7 +39,7 @@ impl StreamBody {
         let replaces = link.channel(kind).is_attached();
         let generation = link.channel(kind).attach()?;
         if replaces {
-            // The last messages of the other stream may never arrive.
+            // The last messages of the replaced stream may never arrive.
             hub.lost(&link);
         }
         link.opened(false);
@@ -83,7 +83,7 @@ impl Body for StreamBody {
         }
         while this.buffer.is_empty() {
             ready!(this.beat.poll_tick(context));
-            // Messages replace heartbeats.
+            // No heartbeat is needed if messages were sent recently.
             if this.sent.elapsed() >= this.beat.period() / 2 {
                 this.encoder.put_heartbeat(&mut this.buffer);
             }

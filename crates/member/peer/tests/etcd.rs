@@ -187,7 +187,7 @@ fn base64(bytes: &[u8]) -> String {
 
 #[test]
 #[ignore = "needs etcd"]
-fn etcd_takes_us_for_one_of_its_own() {
+fn etcd_accepts_this_member_as_a_peer() {
     let bin = etcd_binaries();
     let etcd_binary = bin.join("etcd");
     let ports = [(); 2].map(|()| Port::reserve().unwrap());

@@ -26,7 +26,7 @@ fn the_end_of_a_peers_process_is_reported() {
 }
 
 #[test]
-fn a_peer_that_never_answered_is_not_reported_as_gone() {
+fn a_peer_that_never_responded_is_not_reported_as_gone() {
     let one = Member::start(1);
     let nobody = Port::reserve().unwrap();
     one.peers.add(2, &[nobody.url()]);
@@ -58,7 +58,7 @@ fn a_silent_peer_is_not_reported_as_gone() {
 }
 
 #[test]
-fn idle_streams_stay() {
+fn idle_streams_stay_open() {
     let quick = |settings: &mut peer::Settings| settings.read_timeout = Duration::from_millis(300);
     let start = |id| Member::start_with(id, quick);
     let began = Instant::now();
@@ -301,7 +301,7 @@ fn a_database_that_cannot_be_sent_is_reported() {
 
 /// The state may become unreadable while it is sent, or its thread may end.
 #[test]
-fn an_incomplete_database_is_not_taken() {
+fn an_incomplete_database_is_refused() {
     let (one, two) = pair();
     let data = vec![7; 3_000_000];
     let short = Database { bytes: 3_000_001, ..database(&data) };
@@ -322,7 +322,7 @@ fn an_incomplete_database_is_not_taken() {
 }
 
 #[test]
-fn pairs_need_no_file_and_end_only_if_they_are_complete() {
+fn pairs_are_streamed_without_a_file_and_fail_if_incomplete() {
     let (one, two) = pair();
     wait_until("the announcement", || one.peers.accepts_pairs(2));
     let data = vec![7; 3_000_000];

@@ -125,7 +125,7 @@ fn peers_connect_in_any_order_of_starts() {
 }
 
 #[test]
-fn a_copy_of_a_running_member_gets_no_stream_and_is_not_heard() {
+fn streams_and_messages_of_a_cloned_member_are_refused() {
     let (one, two) = pair();
     two.wait_for_streams(&one);
     one.wait_for_streams(&two);

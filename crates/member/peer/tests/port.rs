@@ -27,7 +27,7 @@ fn one() -> Member {
 }
 
 #[test]
-fn streams_are_refused_to_strangers() {
+fn invalid_stream_requests_are_refused() {
     let one = one();
     one.record.seen().removed.push(3);
     let stream = "/raft/stream/message/2";
@@ -134,7 +134,7 @@ fn posts_are_refused_from_members_with_open_streams() {
 }
 
 #[test]
-fn a_sender_that_was_unknown_can_be_answered() {
+fn an_unknown_sender_can_be_sent_messages() {
     let (one, two) = (Member::start(1), Member::start(2));
     for urls in ["no URL", "http://", "ftp://a:1,,", "unix://", "http://[::1", &two.url] {
         let answer = ask(&one, "POST", "/raft", &with("X-PeerURLs", urls), &heartbeat(1, 2));
@@ -254,7 +254,7 @@ fn the_checksum_covers_the_whole_database() {
 }
 
 #[test]
-fn probes_are_answered() {
+fn probes_get_a_response() {
     let one = Member::start(1);
     let answer = get(&one, "/raft/probing", &[]);
     assert_eq!(answer.status, 200);

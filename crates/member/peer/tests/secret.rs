@@ -24,7 +24,7 @@ fn pair(secrets: [&str; 2]) -> [(Member, Secret); 2] {
 }
 
 #[test]
-fn members_that_share_a_secret_hear_nobody_else() {
+fn members_with_a_secret_refuse_unsigned_requests() {
     let [(one, secret), (two, other)] = pair([OURS, OURS]);
     wait_until("both know", || one.peers.shares_secret(2) && two.peers.shares_secret(1));
     secret.demand();
@@ -63,7 +63,7 @@ fn members_that_share_a_secret_hear_nobody_else() {
 }
 
 #[test]
-fn while_a_secret_is_introduced_all_are_heard() {
+fn unsigned_requests_are_accepted_while_a_secret_is_rolled_out() {
     let [(one, secret), (two, _)] = pair([OURS, ""]);
     one.wait_for_streams(&two);
     two.wait_for_streams(&one);

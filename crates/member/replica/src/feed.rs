@@ -1,4 +1,4 @@
-//! What a source keeps for its replicas: the last applied entries, and their reports.
+//! What a source keeps for its replicas: the last applied entries, and the replicas' status reports. A *follower* is a replica that fetches directly from this source.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,12 +15,12 @@ use crate::wire::Position;
 
 /// The bytes of entries in memory. A replica that is further behind is served from the log on disk.
 const TAIL_BYTES: usize = 4 << 20;
-/// The time after which a silent replica counts as gone, and the time for which it is still listed.
+/// The time after which a silent replica counts as gone. `FORGET` is the time for which it is still listed.
 const GONE: Duration = Duration::from_secs(60);
 const FORGET: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long the log is kept for a silent replica. One that installs a large snapshot is silent for minutes.
 const KEEP_LOG: Duration = Duration::from_secs(600);
-/// The longest wait for followers before the log ends, and the interval of its checks.
+/// The longest time that [`Feed::drain`] waits for followers, and the interval of its checks.
 const DRAIN: Duration = Duration::from_secs(1);
 const DRAIN_POLL: Duration = Duration::from_millis(10);
 /// The interval of reports. An older report counts as lag.
@@ -35,9 +35,9 @@ pub struct Feed {
     tail: Mutex<Tail>,
     /// The last index that was pushed or skipped to.
     last: watch::Sender<u64>,
-    /// By the replica that has sent them, with the time of their arrival.
+    /// The reports by the follower that has sent them, with the time of their arrival.
     reports: Mutex<BTreeMap<Identity, (Duration, Vec<Replica>)>>,
-    /// By the ID of each direct follower: when it last asked, and the entry after which it needs the log.
+    /// By the ID of each follower: the time of its last request, and the index after which it needs the log.
     positions: Mutex<BTreeMap<u64, (Duration, u64)>>,
     /// The peer URLs of the direct followers, and when each was last reported.
     follower_urls: Mutex<BTreeMap<String, Duration>>,
@@ -84,7 +84,7 @@ impl Feed {
         self.last.send_replace(entry.index.0);
     }
 
-    /// Notes that a snapshot at `index` is installed.
+    /// Records that a snapshot at `index` is installed, and drops the entries from before it.
     pub fn skip_to(&self, index: u64) {
         let mut tail = self.tail.lock();
         (tail.entries, tail.bytes) = (VecDeque::new(), 0);
@@ -93,18 +93,18 @@ impl Feed {
         self.last.send_replace(index);
     }
 
-    /// Makes the feed follow all entries after `applied` for good, as a replica needs it.
+    /// Activates the feed permanently, from the entry after `applied`. A replica needs that to wait for its own entries.
     pub fn activate_at(&self, applied: u64) {
         self.activate_until(Duration::MAX);
         self.last.send_replace(applied);
     }
 
-    /// Notes a request of a replica.
+    /// Keeps the feed active for another [`GONE`], because a replica has sent a request.
     pub(crate) fn activate(&self, now: Duration) {
         self.activate_until(now + GONE);
     }
 
-    /// Notes that a follower has the entry `index`, or is fetching a snapshot of it.
+    /// Records that a follower has the entry `index`, or is fetching a snapshot at that index.
     pub(crate) fn note_position(&self, replica: u64, index: u64, now: Duration) {
         self.positions.lock().insert(replica, (now, index));
     }
@@ -121,12 +121,12 @@ impl Feed {
         self.positions.lock().contains_key(&replica)
     }
 
-    /// Whether a follower has asked just now.
+    /// Whether a follower has sent a request within the last second.
     pub fn has_followers(&self, now: Duration) -> bool {
         self.positions.lock().values().any(|(at, _)| *at + DRAIN > now)
     }
 
-    /// Gives the active followers a moment to fetch all entries up to `index`, which spares them a snapshot after a handover.
+    /// Waits briefly until the active followers have fetched all entries up to `index`. That spares them a snapshot after a planned promotion.
     pub async fn drain(&self, clock: &impl Clock, index: u64) {
         let began = clock.now();
         let is_behind = |(at, position): &(Duration, u64)| *position < index && *at + DRAIN > began;
@@ -192,8 +192,7 @@ impl Feed {
         known.iter().filter(|(_, at)| now.saturating_sub(**at) < GONE).map(|(url, _)| url.clone()).collect()
     }
 
-    /// The replicas that follow this process, directly or not, by ID. One that has changed its source is listed once. One that
-    /// is gone is listed for a day, since a standby can fail unnoticed.
+    /// The replicas that follow this process, directly or not, by ID. A replica that has changed its source is listed once. A replica that is gone is listed for a day, since a standby can fail unnoticed.
     pub fn replicas(&self, now: Duration) -> Vec<Replica> {
         let mut newest: BTreeMap<Identity, Replica> = BTreeMap::new();
         for (at, replicas) in self.reports.lock().values() {
@@ -209,7 +208,7 @@ impl Feed {
                     let is_current = replica.is_current && overdue.is_zero();
                     let mut aged = Replica { silence, lag, is_current, ..replica.clone() };
                     if !overdue.is_zero() {
-                        // It may have been switched off on purpose.
+                        // The replica's last problems are not reported, since it may have been switched off on purpose.
                         (aged.problems, aged.revoked, aged.is_standby) = Default::default();
                     }
                     newest.insert(identity, aged);
@@ -231,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_kept_only_while_a_replica_asks_and_only_the_last() {
+    fn recent_entries_are_kept_only_while_a_replica_fetches() {
         let (feed, start) = (Feed::default(), Duration::ZERO);
         feed.push(&entry(1), || unreachable!("no replica has asked"));
         feed.activate(start);
@@ -267,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_is_kept_for_the_slowest_follower_until_it_has_been_silent_for_long() {
+    fn the_log_is_kept_for_the_slowest_active_follower() {
         let feed = Feed::default();
         feed.note_position(1, 5, Duration::ZERO);
         feed.note_position(2, 9, GONE);

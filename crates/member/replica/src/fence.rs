@@ -1,7 +1,6 @@
-//! The steps of a planned promotion. [`apply::Lineage`] explains why at most one side accepts writes.
+//! The steps of a planned promotion of a replica. [`apply::Lineage`] explains why at most one side accepts writes.
 //!
-//! A replica raises the fence, notes a new incarnation on disk, and has the cluster hand over to it. Both entries come back through
-//! the feed, after all writes that the cluster has accepted. Each step can be interrupted and repeated.
+//! The replica raises the fence, so that the cluster refuses writes. It then stores a new incarnation on disk, its *claim*, and makes the cluster *hand over* to that incarnation. Both entries come back through the feed, after all writes that the cluster has accepted. Each step can be interrupted and repeated.
 
 use std::io;
 
@@ -10,7 +9,7 @@ use apply::{ChangeFence, Fence, FenceAction, Lineage};
 /// The number of a fence, and the incarnation to which a replica has asked it to hand over.
 pub type Claim = Option<(u64, u64)>;
 
-/// Why a step was not taken.
+/// The reason why a step of a promotion has failed.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum FenceError {
@@ -49,7 +48,7 @@ pub enum FenceError {
     Disk(io::Error),
 }
 
-/// A process that changes the fence. Only a replica raises it or takes over.
+/// A member or replica that changes the fence. Only a replica raises the fence or requests the handover.
 pub trait FenceHost {
     /// The ID, the name and the peer URLs of this process.
     fn identity(&self) -> (u64, String, Vec<String>);
@@ -78,7 +77,7 @@ pub fn granted(lineage: &Lineage, claim: Claim) -> Option<u64> {
 /// The number of the fence, if it is raised for this replica.
 ///
 /// # Errors
-/// It is raised for another one.
+/// The fence is raised for another replica, or the cluster has been replaced.
 pub fn own_fence(host: &impl FenceHost, claim: Claim) -> Result<Option<u64>, FenceError> {
     let lineage = host.applied_lineage();
     let is_granted = granted(&lineage, claim).is_some();
@@ -104,8 +103,7 @@ pub async fn raise(host: &impl FenceHost, number: u64, members: Vec<u64>) -> Res
     own_fence(host, None)?.map(drop).ok_or(FenceError::Overtaken)
 }
 
-/// Has the fenced cluster hand over, and returns the new incarnation. That is drawn only now, so that a copy of this data directory
-/// draws another one, and at most one of the two is promoted.
+/// Makes the fenced cluster hand over, and returns the new incarnation. The incarnation is drawn only now, so that a copy of this data directory draws another one, and at most one of the two is promoted.
 ///
 /// # Errors
 /// The cluster has not handed over to this replica, or that is unknown.
@@ -129,8 +127,7 @@ pub async fn hand_over(host: &impl FenceHost, claim: Claim) -> Result<u64, Fence
     Err(FenceError::Overtaken)
 }
 
-/// Lifts the fence, or voids it if a promotion has yet to raise it. Returns false if there was none. `knows_fences` finds out
-/// whether all members know the command: without that no promotion raises a fence, and the command would stop them.
+/// Lifts the fence, or invalidates the fence that a promotion is about to raise. Returns false if there was none. `knows_fences` checks whether all members support fences. If not, no promotion can raise one, and the entry would stop those members.
 ///
 /// # Errors
 /// The cluster is still fenced, or that is unknown.
@@ -153,6 +150,6 @@ pub async fn revert(
     }
     let change = ChangeFence { action: FenceAction::Lift.into(), number, ..ChangeFence::default() };
     host.change_fence(change).await.map_err(FenceError::Unknown)?;
-    // A replica may have raised the next one at once.
+    // A replica may have raised the next fence at once.
     fenced_for()?.map_or(Ok(was_fenced), |name| Err(FenceError::FencedForOther(name)))
 }

@@ -17,16 +17,16 @@ use crate::upstream::{Forwarded, LONGEST_LIMIT, Reader, SHORTEST_LIMIT, Upstream
 use crate::window::Backlog;
 use crate::wire::{Call, Commands, Position, Reason, Refusal, Reports, Request, Response, Turn};
 
-/// The pause after all sources have failed, and the longest one, for sources that refuse.
+/// The pause after all sources have failed. The longer `RETRY_REFUSED` applies if the last one has refused this replica's history.
 const RETRY: Duration = Duration::from_millis(100);
 const RETRY_REFUSED: Duration = Duration::from_secs(1);
 /// The pause after a snapshot could not be stored. Each attempt makes the source read its whole database.
 const RETRY_DISK: Duration = Duration::from_secs(10);
 /// The bytes of commands in one request.
 const BATCH_BYTES: usize = 1 << 20;
-/// No more commands are sent while so many bytes of them are in flight.
+/// No more commands are sent while this many bytes of them are in flight.
 const WRITE_WINDOW: usize = 2 << 20;
-/// Responses that have arrived share a sync, until they have so many bytes.
+/// Responses that have already arrived share a sync, up to this many bytes.
 const SYNC_BYTES: usize = 4 << 20;
 
 /// Runs a replica until the future is dropped.
@@ -71,7 +71,7 @@ async fn follow(host: &impl ReplicaHost, upstream: &Upstream) {
     }
 }
 
-/// Called once all sources have failed, since one source with another history may be a copy beside the cluster.
+/// Marks this replica's history as abandoned if a source has continued with another history. It is called only once all sources have failed, since a single such source may be a stray copy of the cluster.
 fn note_abandonment(host: &impl ReplicaHost, upstream: &Upstream) {
     let mut state = upstream.state.lock();
     if state.learned.abandoned.is_none() && !planted::is("abandoned-replica-serves") {
@@ -81,7 +81,7 @@ fn note_abandonment(host: &impl ReplicaHost, upstream: &Upstream) {
     publish(host, upstream);
 }
 
-/// Doubles the time limit of requests. Returns false if it is the longest already.
+/// Doubles the time limit of requests. Returns false if the limit is at its maximum already.
 fn raise_limit(upstream: &Upstream) -> bool {
     let limit = &mut upstream.state.lock().limit;
     std::mem::replace(limit, (2 * *limit).min(LONGEST_LIMIT)) < LONGEST_LIMIT
@@ -116,9 +116,9 @@ async fn follow_source(host: &impl ReplicaHost, upstream: &Upstream, url: &Url) 
 /// Fetches and stores entries until a request fails.
 async fn follow_log<'a, H: ReplicaHost>(host: &'a H, upstream: &'a Upstream, url: &'a Url) -> Error {
     let mut reported: Option<Duration> = None;
-    // The note of a request is an index that the source must reach while it holds the request.
+    // Each request carries, as its note, an index that the source must reach while it holds the request.
     let mut ask = |series: &mut Series<'a, H, u64, _>, position| {
-        // The first request only checks the position, since nothing overlaps it.
+        // The first request only checks the position, since no other request can be sent until it returns.
         let turn = Some(if reported.is_some() { series.turn() } else { Turn::default() });
         let (reports, needed) = if reported.is_none_or(|at| host.now() >= at + REPORT_INTERVAL) {
             reported = Some(host.now());
@@ -193,7 +193,7 @@ async fn follow_log<'a, H: ReplicaHost>(host: &'a H, upstream: &'a Upstream, url
 async fn store(host: &impl ReplicaHost, upstream: &Upstream, entries: Vec<Entry>, last: Position) {
     host.append(entries).await;
     let before = std::mem::replace(&mut upstream.state.lock().position, last);
-    // Behind a fence, the next entry may be the handover.
+    // While the cluster is fenced, the next entry may be the handover, so these entries must be applied too.
     host.feed().wait_for(if host.lineage().fence.is_some() { last.index } else { before.index }).await;
 }
 
@@ -209,7 +209,7 @@ pub fn decode_entries(entries: &[Bytes], position: Position) -> Option<Vec<Entry
     entries.iter().map(next).collect()
 }
 
-/// Notes a response of the source `url` that has taken so long.
+/// Updates the state from a response of the source `url`, and makes that the source in use. `took` is the duration of the request.
 fn attach(upstream: &Upstream, url: &Url, Response { source, .. }: Response, took: Duration) {
     let mut state = upstream.state.lock();
     if source.term >= state.term && source.leader != 0 {
@@ -217,7 +217,7 @@ fn attach(upstream: &Upstream, url: &Url, Response { source, .. }: Response, too
     }
     if source.leader != 0 {
         state.problems.remove(url);
-        state.learned.note_role(&upstream.named, url, source.path.is_empty());
+        state.learned.record_role(&upstream.named, url, source.path.is_empty());
     }
     if source.leader != 0 && !source.is_abandoned {
         (state.disowned, state.learned.abandoned) = (None, None);
@@ -236,7 +236,7 @@ fn use_source(upstream: &Upstream, url: &Url) {
     }
 }
 
-/// Reaches the log of the source `url`: by its succession if this replica has all data of its predecessor, or else by a snapshot.
+/// Catches up with the log of the source `url`. If the source was promoted and this replica has all data from before, the source's `succession` record is enough. Otherwise a snapshot is fetched.
 async fn catch_up(
     host: &impl ReplicaHost,
     upstream: &Upstream,
@@ -250,7 +250,7 @@ async fn catch_up(
         );
         return Err(Error::Refused(Refusal::new(Reason::Diverged, text)));
     }
-    // Renewals and writes are forwarded meanwhile.
+    // The source is marked as in use, so that renewals and writes are forwarded during the transfer.
     upstream.state.lock().source = None;
     use_source(upstream, url);
     let last = upstream.position().index;
@@ -275,7 +275,7 @@ async fn catch_up(
     Ok(())
 }
 
-/// Sends one request for all reads that wait.
+/// Requests read indexes from the source. All reads that are waiting share one request.
 async fn forward_reads(host: &impl ReplicaHost, upstream: &Upstream) {
     let (mut series, mut used) = (Series::new(host, 0), None);
     loop {
@@ -298,16 +298,16 @@ async fn forward_reads(host: &impl ReplicaHost, upstream: &Upstream) {
     }
 }
 
-/// Gets a read index for `readers`. If that takes long, the replica turns to another source, or keeps waiting if it has none.
+/// Gets a read index for `readers`. If that takes long, the replica switches to another source, or keeps waiting if it has none.
 async fn read(
     host: &impl ReplicaHost,
     upstream: &Upstream,
     url: Url,
     mut readers: Vec<Reader>,
 ) -> Result<Response, Error> {
-    let patience = upstream.state.lock().limit.max(host.timeouts().0);
+    let time_limit = upstream.state.lock().limit.max(host.timeouts().0);
     let leave_if_slow = async {
-        host.sleep(patience).await;
+        host.sleep(time_limit).await;
         if !upstream.is_catching_up() {
             upstream.give_up(&url, &Error::TimedOut);
         }
@@ -332,7 +332,7 @@ async fn read(
     result
 }
 
-/// Sends the commands that wait, in their order. After a failure or a change of source, all requests end before the next one.
+/// Forwards the waiting commands in their order. After a failure or a change of source, all requests in flight complete before the next one is sent.
 async fn forward_writes(host: &impl ReplicaHost, upstream: &Upstream) {
     let (mut series, mut used) = (Series::new(host, 0), Err(Error::TimedOut));
     loop {
@@ -355,7 +355,7 @@ async fn forward_writes(host: &impl ReplicaHost, upstream: &Upstream) {
             if source != used {
                 (series, used) = (Series::new(host, 0), source);
             }
-            // A replica relays one request after the other, so more of them would only queue there.
+            // Requests overlap only towards a member. A replica relays one request after the other, so more would only queue there.
             series.address(upstream.state.lock().source.as_ref().filter(|source| source.path.is_empty()));
         } else if upstream.source_url().as_ref() != used.as_ref().ok() {
             series.address(None);
@@ -372,7 +372,7 @@ async fn forward_writes(host: &impl ReplicaHost, upstream: &Upstream) {
     }
 }
 
-/// Sends commands. If the source is gone or stops, the replica turns to the next one at once.
+/// Sends commands. If the source is gone or stops, the replica switches to the next source at once.
 async fn propose(
     host: &impl ReplicaHost,
     upstream: &Upstream,
@@ -423,7 +423,7 @@ async fn probe(host: &impl ReplicaHost, upstream: &Upstream) {
     }
 }
 
-/// Withdraws the leader at the moment when the replica is no longer current.
+/// Reports "no leader" to clients as soon as the replica is no longer current.
 async fn publish_when_late(host: &impl ReplicaHost, upstream: &Upstream) {
     loop {
         publish(host, upstream);

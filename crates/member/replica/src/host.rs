@@ -13,13 +13,13 @@ use crate::{Feed, Upstream};
 /// Why a request to a source has failed. The text follows the URL of the source.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Error {
-    /// The source has responded.
+    /// The source has responded with a refusal.
     #[error("{}", .0.text)]
     Refused(Refusal),
     /// The request was not sent.
     #[error("cannot be reached: {0}")]
     Unreachable(String),
-    /// The connection broke, or the response makes no sense.
+    /// The connection broke, or the response is invalid.
     #[error("cannot be used: {0}")]
     Failed(String),
     /// There was no response in time.
@@ -68,13 +68,13 @@ pub trait Host: Link {
     /// The election timeout, and the time for which a client's request waits.
     fn timeouts(&self) -> (Duration, Duration);
 
-    /// Why this process must not be a source at the moment.
+    /// The refusal for all replicas, if this process must not serve as a source at present.
     fn obstacle(&self) -> Option<Refusal>;
 
     /// The recent entries and the known replicas.
     fn feed(&self) -> &Feed;
 
-    /// None for a member.
+    /// The connection to this replica's own source, or None for a member.
     fn upstream(&self) -> Option<&Upstream>;
 
     /// The term of the entry `after` and the committed entries that follow it on disk: as many as fit into `bytes`, and at least
@@ -85,7 +85,7 @@ pub trait Host: Link {
         bytes: usize,
     ) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, Refusal>>;
 
-    /// The next piece of a snapshot. Before the first one, the cluster gets an incarnation if it has none.
+    /// The next piece of a snapshot. Before the first piece, the cluster gets an incarnation if it has none.
     fn read_snapshot(&self, next: NextPiece) -> impl Future<Output = Result<Piece, Refusal>>;
 
     /// Only for a member: serves a call that needs Raft or the leader.
@@ -94,13 +94,13 @@ pub trait Host: Link {
 
 /// A replica. [`crate::run`] calls these methods, so they never run in parallel.
 pub trait ReplicaHost: Host {
-    /// Makes entries durable, and then has them applied. Each applied entry must reach [`Feed::push`].
+    /// Makes entries durable, and then queues them to be applied. Each applied entry must reach [`Feed::push`].
     fn append(&self, entries: Vec<Entry>) -> impl Future<Output = ()>;
 
     /// Replaces the state by a snapshot that it fetches with [`crate::download`], and calls [`Feed::skip_to`].
     fn install(&self, url: &str, request: Request) -> impl Future<Output = Result<Position, Error>>;
 
-    /// Makes the first state of the next incarnation of this replica's data, durably, and calls [`Feed::skip_to`].
+    /// Durably turns this replica's data into the first state of the promoted cluster, without a snapshot, and calls [`Feed::skip_to`].
     fn succeed(&self, succession: Succession) -> impl Future<Output = Result<(), Error>>;
 
     /// The memory for entries that are requested and not yet stored.

@@ -7,9 +7,7 @@
 //!
 //! # Idea
 //!
-//! A replica *pulls*. It asks its *source*, a member or another replica, for the entries after its last one, and the source
-//! holds the request until there are some. The source queues nothing for a replica, so a slow one costs it
-//! nothing but a bounded part of its log. A replica that has fallen behind that log fetches a snapshot.
+//! A replica *pulls*. It requests the entries after its last one from its *source*, a member or another replica, and the source holds the request until there are some. These entries are the *feed*. The source queues nothing for a replica, so a slow replica costs it only a bounded part of its log. A replica that has fallen behind that log fetches a snapshot.
 //!
 //! ```text
 //!   member ◀── Feed, Snapshot ──── replica ◀── Feed, Snapshot ──── replica
@@ -19,6 +17,8 @@
 //! A write is an encoded log entry with its user's name, as a follower forwards it. The replica responds when that entry comes
 //! back through the feed. A linearizable read gets a read index from a member, and waits until it is applied here. The replica
 //! makes one such read every second: it is *current* while the last successful one began within `--replica-max-lag`.
+//!
+//! A replica can be *promoted* to the first member of a new cluster. In a planned promotion, the old cluster is first *fenced*, so that it refuses writes, and then *hands over* to the replica. A *failover* is a promotion without the old cluster. The *incarnation* is a random ID of a cluster's history, which changes with each restore, forced start and promotion. The *lineage* is the replicated record of the incarnation, its predecessor and the fence.
 //!
 //! # What a source checks
 //!
@@ -36,9 +36,9 @@
 //! | `feed`, `source` | the recent entries and the known replicas of a source, and its responses |
 //! | `upstream` | what a replica knows about its sources, and the requests that wait for one |
 //! | `follow` | the tasks of a replica |
-//! | `sources` | which sources and siblings a replica knows, and which source it prefers |
+//! | `sources` | which sources and other replicas a replica knows, and which source it prefers |
 //! | `series` | keeps several requests to a distant source in flight, and in order |
-//! | `window` | decides their number, their size and their pace |
+//! | `window` | decides the number, the size and the pace of those requests |
 //! | `download` | fetches a snapshot |
 //! | [`fence`] | the steps of a planned promotion |
 
@@ -54,7 +54,7 @@ mod upstream;
 mod window;
 pub mod wire;
 
-pub use datadir::Learned;
+pub use datadir::LearnedPeers;
 pub use download::download;
 pub use feed::{Feed, is_gone};
 pub use follow::{decode_entries, run};

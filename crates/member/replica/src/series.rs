@@ -1,4 +1,4 @@
-//! Keeps several requests to a distant source in flight, and has the source serve them in order.
+//! Keeps several requests to a distant source in flight, and makes the source serve them in order.
 //!
 //! Each request has a connection of its own, so they can overtake each other. Its [`Turn`] makes the source wait for the
 //! previous one, and continue the log or the snapshot where that one has ended.
@@ -17,14 +17,14 @@ use crate::upstream::LONGEST_LIMIT;
 use crate::window::{Backlog, Window};
 use crate::wire::{Position, Reason, Refusal, Response, Source, Turn};
 
-/// Requests whose results are returned in order, each with a note `T`. They advance only in [`Series::next`] and [`Series::drive`].
+/// A sequence of requests whose results are returned in order. The caller attaches a *note* `T` to each request, and gets it back with the result. The requests make progress only in [`Series::next`] and [`Series::drive`].
 pub(crate) struct Series<'a, L, T, F> {
     link: &'a L,
     window: Window,
     /// The turn of the next request.
     turn: Turn,
     flights: VecDeque<Flight<T, F>>,
-    /// The number of those that have not ended.
+    /// The number of requests that have not completed.
     active: watch::Sender<usize>,
     last_sent: Duration,
 }
@@ -40,7 +40,7 @@ struct Flight<T, F> {
 pub(crate) type Ended<T> = (T, Duration, Result<Response, Error>);
 
 impl<'a, L: Link, T, F: Future<Output = Result<Response, Error>>> Series<'a, L, T, F> {
-    /// Its requests ask for at most `memory` bytes together.
+    /// A new series, whose requests ask for at most `memory` bytes together.
     pub(crate) fn new(link: &'a L, memory: usize) -> Self {
         Series {
             link,
@@ -81,7 +81,7 @@ impl<'a, L: Link, T, F: Future<Output = Result<Response, Error>>> Series<'a, L, 
         self.flights.iter().map(|flight| &flight.note)
     }
 
-    /// Completes when the next request may be sent, and never if it is not wanted, or if the oldest must be taken first.
+    /// Completes when the next request may be sent. Never completes if `is_wanted` is false, or if the oldest result must be consumed first.
     pub(crate) fn room(&self, is_wanted: bool) -> impl Future<Output = ()> + use<'a, L, T, F> {
         let (link, most, mut active) = (self.link, self.window.connections(), self.active.subscribe());
         let due = self.window.gap(self.flights.len()).filter(|_| is_wanted).map(|gap| self.last_sent + gap);
@@ -149,7 +149,7 @@ impl<'a, L: Link, T, F: Future<Output = Result<Response, Error>>> Series<'a, L, 
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Cursor {
     pub(crate) position: Position,
-    /// The bytes by which a large entry has exceeded what was asked for. The next requests get that much less.
+    /// The bytes by which a large entry has exceeded the requested size. The next requests get that much less.
     pub(crate) excess: u64,
     pub(crate) offset: u64,
 }
@@ -162,7 +162,7 @@ type Served = Option<(u64, Result<Cursor, Refusal>)>;
 pub(crate) struct Turns(Mutex<BTreeMap<u64, (Duration, watch::Sender<Served>)>>);
 
 impl Turns {
-    /// Waits until the request before `turn` is served. Its refusal also applies to this one.
+    /// Waits until the request before `turn` is served. If that request was refused, so is this one.
     pub(crate) async fn wait(&self, link: &impl Link, turn: Turn) -> Result<Cursor, Refusal> {
         let (mut served, previous) = (self.find(turn, link.now()).subscribe(), turn.number.saturating_sub(1));
         let reached = async {
@@ -178,7 +178,7 @@ impl Turns {
         }
     }
 
-    /// Notes the outcome of `turn`, for the next request.
+    /// Records the outcome of `turn`, for the next request.
     pub(crate) fn end(&self, turn: Turn, outcome: Result<Cursor, Refusal>, now: Duration) {
         self.find(turn, now).send_modify(|last| {
             if last.as_ref().is_none_or(|(number, _)| *number < turn.number) {

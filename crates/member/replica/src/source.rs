@@ -15,7 +15,7 @@ pub(crate) const HOLD: Duration = Duration::from_millis(500);
 /// The limits of the entries in one response. A replica refuses writes while 5,000 entries wait to be applied.
 pub(crate) const MAX_ENTRIES: usize = 2_000;
 const MAX_BYTES: usize = 1 << 20;
-/// The most relays of a request. It can pass through a circle before the replicas in it have noticed that.
+/// The most relays of a request. A request can circle through a loop of replicas before they have noticed the loop.
 const MAX_HOPS: u32 = 64;
 
 /// The advice for a replica whose data differ from those of its source.
@@ -90,7 +90,7 @@ async fn serve(host: &impl Host, mut request: Request, cursor: &mut Cursor) -> R
         }
         (call @ Call::ReadIndex(()), None) => {
             let response = host.serve_as_member(call).await?;
-            // The replica has only committed entries, and had them before this round began.
+            // The replica has only committed entries, and had them before this read round began. A lower read index means that the source has lost some.
             if response.read_index < request.position.index {
                 return Err(diverged(request.position));
             }
@@ -135,7 +135,7 @@ fn check(host: &impl Host, request: &Request, call: &Call) -> Result<(), Refusal
             own.cluster_id, request.cluster_id
         ));
     }
-    // A replica of the predecessor gets no entries, so it could not respond to writes.
+    // A replica of the cluster from before the promotion gets no entries, so it could not respond to writes.
     let needs_entries = matches!(call, Call::Feed(_) | Call::Propose(_));
     if request.incarnation == own.incarnation || own.continues(request.incarnation) && !needs_entries {
         Ok(())
@@ -159,7 +159,7 @@ async fn snapshot(
     cursor: &mut Cursor,
 ) -> Result<Response, Refusal> {
     if next.transfer == 0 {
-        // A large state is measured for a while before its index is known.
+        // The log is kept from now on, because measuring a large state takes a while before its index is known.
         host.feed().note_position(request.replica, applied(host), host.now());
     }
     let piece = host.read_snapshot(NextPiece { offset: cursor.offset, ..next }).await?;
@@ -171,7 +171,7 @@ async fn snapshot(
     Ok(Response { piece: Some(piece), ..Response::default() })
 }
 
-/// The first report is that of the sender.
+/// Records the status reports of a follower, of which the first is its own.
 fn note_reports(host: &impl Host, from: u64, mut replicas: Vec<Replica>) {
     if let Some(sender) = replicas.first_mut() {
         sender.source_id = host.ids().1;

@@ -1,15 +1,13 @@
-//! Which sources and siblings a replica knows, and which source it prefers.
+//! Which sources and other replicas a replica knows, and which source it prefers.
 //!
-//! Its sources are those in `--replica-of`. If one of them is a member, all other members come after them, so the replica outlasts
-//! the replacement of members. A replica of replicas learns none, or the failure of its source would bring it down on the members.
-//! A source that was named as a member comes last while it is none, so the replica moves with its cluster.
+//! A replica's sources are those in `--replica-of`. If one of them is a member, all other members come after them, so the replica outlasts the replacement of members. A replica of replicas learns no members, since the failure of its source would otherwise move its load to them. A source that was named as a member comes last while it is not one, so the replica moves with its cluster.
 //!
-//! Its *siblings* are the other direct followers of its sources. An unplanned promotion asks them, since the sources may be lost.
+//! A replica also learns the other direct followers of its sources. A failover queries them, since the sources may be lost.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use datadir::Learned;
+use datadir::LearnedPeers;
 use futures_util::future::{join_all, select_all};
 
 use crate::feed::REPORT_INTERVAL;
@@ -17,9 +15,9 @@ use crate::host::{Error, Host, ReplicaHost};
 use crate::upstream::{SHORTEST_LIMIT, Upstream, Url};
 use crate::wire::{Reason, Refusal, Request, Response};
 
-/// The interval at which a replica asks its sources for its siblings, and tries to return to a better source.
-const GREETING_INTERVAL: Duration = Duration::from_secs(10);
-/// The first pause between two searches for a successor, which clients wait for, and the longest.
+/// The interval at which a replica queries its sources for their other followers, and tries to return to a better source.
+const QUERY_INTERVAL: Duration = Duration::from_secs(10);
+/// The shortest and the longest pause between two searches for the promoted cluster. Clients wait during the search.
 const SEARCH_PAUSES: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(1));
 
 impl Upstream {
@@ -28,15 +26,15 @@ impl Upstream {
         self.state.lock().learned.rank(&self.named).map(|url| Url::from(url.as_str())).collect()
     }
 
-    /// The peer URLs of the siblings that are no sources.
-    pub fn siblings(&self) -> BTreeSet<String> {
+    /// The peer URLs of the other direct followers of this replica's sources, except those that are sources themselves.
+    pub fn other_replicas(&self) -> BTreeSet<String> {
         let learned = &self.state.lock().learned;
         let is_source = |url: &String| self.named.contains(url) || learned.members.contains(url);
-        learned.siblings.values().flatten().filter(|url| !is_source(url)).cloned().collect()
+        learned.other_replicas.values().flatten().filter(|url| !is_source(url)).cloned().collect()
     }
 
     /// What the replica must keep for its next start.
-    pub fn learned(&self) -> Learned {
+    pub fn learned(&self) -> LearnedPeers {
         self.state.lock().learned.clone()
     }
 
@@ -44,12 +42,12 @@ impl Upstream {
         let (mut members, is_current) = (host.member_urls(), self.is_current(host.now()));
         let successor = host.lineage().fence.into_iter().flat_map(|fence| fence.peer_urls);
         let learned = &mut self.state.lock().learned;
-        // A member that is down does not say what it is.
+        // The roles come from the member list, since a member that is down cannot report its own.
         for url in members.iter().filter(|_| is_current) {
-            learned.note_role(&self.named, url, true);
+            learned.record_role(&self.named, url, true);
         }
         members.extend(successor);
-        // Another name of a member may be a tunnel, and the only way to the cluster. It holds until the cluster has moved.
+        // A named URL that is not in the member list may still lead to a member, through a tunnel, and be the only way to the cluster. So it counts as a member's until the cluster has moved.
         let follows_members = !learned.members.is_empty()
             || self.named.iter().any(|url| members.contains(url) || learned.is_former_member(url));
         if follows_members && !members.is_empty() {
@@ -57,7 +55,7 @@ impl Upstream {
         }
     }
 
-    /// If the cluster has handed over, waits until a source belongs to its successor, and turns to that one.
+    /// If the cluster has handed over, waits until a source belongs to the promoted cluster, and switches to that source.
     pub(crate) async fn turn_to_successor(&self, host: &impl ReplicaHost) {
         self.learn(host);
         if host.lineage().successor().is_some() {
@@ -99,28 +97,27 @@ pub async fn find_successor(
 
 const NO_SUCCESSOR: &str = "does not yet serve the promoted cluster that has replaced the old one";
 
-/// Greets all sources regularly. Learns the siblings, and returns to a better source once it works again, so that failures do not
-/// flatten the tree for good.
+/// Queries all sources regularly. Learns their other followers, and returns to a better source once it works again, so that failures do not change the tree of replicas permanently.
 pub(crate) async fn prefer(host: &impl ReplicaHost, upstream: &Upstream) {
-    let mut greeted: Option<(Duration, Vec<Url>)> = None;
+    let mut queried: Option<(Duration, Vec<Url>)> = None;
     loop {
         host.sleep(REPORT_INTERVAL).await;
         upstream.learn(host);
         let (urls, now) = (upstream.urls(), host.now());
         let is_due =
-            greeted.as_ref().is_none_or(|(at, known)| now >= *at + GREETING_INTERVAL || *known != urls);
-        // Another source may lack the entries that a replica needs while it is behind.
+            queried.as_ref().is_none_or(|(at, known)| now >= *at + QUERY_INTERVAL || *known != urls);
+        // A replica that is behind keeps its source, since another source may lack the entries that it needs.
         let Some(used) = upstream.source_url().filter(|_| is_due && upstream.is_current(now)) else {
             continue;
         };
-        let mut greetings = Vec::new();
+        let mut queries = Vec::new();
         for url in &urls {
-            greetings.push(host.send(url, upstream.request(host, None), SHORTEST_LIMIT));
+            queries.push(host.send(url, upstream.request(host, None), SHORTEST_LIMIT));
         }
-        let responses = join_all(greetings).await;
+        let responses = join_all(queries).await;
         let ((cluster_id, id), incarnation, own) = (host.ids(), host.lineage().incarnation, host.peer_urls());
         let mut state = upstream.state.lock();
-        state.learned.siblings.retain(|source, _| urls.iter().any(|url| **url == **source));
+        state.learned.other_replicas.retain(|source, _| urls.iter().any(|url| **url == **source));
         let (mut better, mut ranks_higher) = (None, true);
         for (url, response) in urls.iter().zip(responses) {
             ranks_higher &= *url != used;
@@ -128,9 +125,9 @@ pub(crate) async fn prefer(host: &impl ReplicaHost, upstream: &Upstream) {
             if (source.cluster_id, source.incarnation) != (cluster_id, incarnation) || source.leader == 0 {
                 continue;
             }
-            state.learned.note_role(&upstream.named, url, source.path.is_empty());
+            state.learned.record_role(&upstream.named, url, source.path.is_empty());
             followers.retain(|follower| !own.contains(follower));
-            state.learned.siblings.insert(url.to_string(), followers);
+            state.learned.other_replicas.insert(url.to_string(), followers);
             let is_usable = !source.path.contains(&id) && !state.diverged.contains(url);
             if ranks_higher && is_usable && state.learned.is_worth_a_change(&upstream.named, &used, url) {
                 better.get_or_insert(Url::clone(url));
@@ -140,7 +137,7 @@ pub(crate) async fn prefer(host: &impl ReplicaHost, upstream: &Upstream) {
         if let Some(better) = better {
             upstream.wanted.send_replace(better);
         }
-        greeted = Some((now, urls));
+        queried = Some((now, urls));
     }
 }
 
@@ -164,11 +161,11 @@ mod tests {
             ("ra", ["abc", "r", "abc"], "rabc"),
             ("ax", ["xy", "xy", "xy"], "axy"),
         ] {
-            let (named, mut learned) = (urls(named), Learned::default());
+            let (named, mut learned) = (urls(named), LearnedPeers::default());
             for members in history {
                 learned.members = urls(members);
                 for url in &named {
-                    learned.note_role(&named, url, members.contains(url));
+                    learned.record_role(&named, url, members.contains(url));
                 }
             }
             let ranked: String = learned.rank(&named).map(String::as_str).collect();

@@ -9,12 +9,12 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
-use crate::Learned;
+use crate::LearnedPeers;
 use crate::host::{Error, Host, ReplicaHost};
 use crate::source::describe;
 use crate::wire::{Call, Position, Reason, Refusal, Request, Response, Source};
 
-/// The bounds of the time for which a source may be silent. It follows the duration of requests, and doubles if it was too short.
+/// The bounds of the time for which a source may be silent. The limit follows the duration of requests, and doubles if it was too short.
 pub(crate) const SHORTEST_LIMIT: Duration = Duration::from_secs(2);
 pub(crate) const LONGEST_LIMIT: Duration = Duration::from_secs(32);
 /// The bytes of commands that may wait for the source.
@@ -22,23 +22,23 @@ const MAX_QUEUED_BYTES: usize = 32 << 20;
 
 /// The peer URL of a source.
 pub(crate) type Url = Arc<str>;
-/// Gets the read index, or none if there is no leader to be reached.
+/// A callback for the read index, which gets None if no leader can be reached.
 pub(crate) type Reader = Box<dyn FnOnce(Option<u64>) + Send>;
-/// Gets the result of forwarding a command.
+/// A callback for the result of forwarding a command.
 pub(crate) type Writer = Box<dyn FnOnce(Forwarded) + Send>;
 
 /// The result of forwarding a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forwarded {
-    /// A member has it, or may have. Its entry brings the outcome.
+    /// A member has the command, or may have it. Its log entry brings the outcome.
     Sent,
-    /// The connection broke, and it may be in the log.
+    /// The connection broke, and the command may be in the log.
     Interrupted,
-    /// It is in no log, and may be forwarded again.
+    /// The command is in no log, and may be forwarded again.
     NotSent,
-    /// It is in no log, because too many wait.
+    /// The command is in no log, because too many commands are waiting.
     Busy,
-    /// It exceeds the member's `--max-request-bytes`.
+    /// The command exceeds the member's `--max-request-bytes`.
     TooLarge,
 }
 
@@ -52,11 +52,11 @@ pub struct Upstream {
     pub(crate) state: Mutex<State>,
     /// The source in use. It has confirmed the replica's last entry, or is sending a snapshot.
     pub(crate) attached: watch::Sender<Option<Url>>,
-    /// The source to be used.
+    /// The source that the replica follows next, or already follows.
     pub(crate) wanted: watch::Sender<Url>,
     pub(crate) readers: Mutex<Vec<Reader>>,
     pub(crate) has_readers: Notify,
-    /// The commands and their bytes.
+    /// The commands that wait to be forwarded, and their total size.
     pub(crate) writers: Mutex<(VecDeque<(Bytes, Writer)>, usize)>,
     pub(crate) has_writers: Notify,
 }
@@ -64,20 +64,20 @@ pub struct Upstream {
 pub(crate) struct State {
     /// The last entry on this replica's disk.
     pub(crate) position: Position,
-    pub(crate) learned: Learned,
+    pub(crate) learned: LearnedPeers,
     /// The last response of the source in use. None during a snapshot.
     pub(crate) source: Option<Source>,
     pub(crate) term: u64,
     pub(crate) leader: u64,
     /// The highest read index so far.
     pub(crate) read_index: u64,
-    /// The replica has applied all that was committed at this time, and needed so long to find that out.
+    /// The start and the duration of the last successful linearizable read. The replica has applied all that was committed at that start.
     pub(crate) current_at: Option<(Duration, Duration)>,
     /// The last failure of each source, until it serves the replica again.
     pub(crate) problems: BTreeMap<Url, String>,
     /// The sources that have shown other entries. Their snapshots would replace the replica's history unnoticed.
     pub(crate) diverged: BTreeSet<Url>,
-    /// The refusal of a source that has gone on with another history, until a source serves the replica again.
+    /// The refusal of a source that has continued with another history, until a source serves the replica again.
     pub(crate) disowned: Option<String>,
     pub(crate) limit: Duration,
 }
@@ -85,7 +85,7 @@ pub(crate) struct State {
 impl Upstream {
     /// A replica whose last entry is `position`. `named` are the peer URLs of its sources, best first, and `learned` is
     /// the last result of [`Upstream::learned`].
-    pub fn new(named: Vec<String>, learned: Learned, max_lag: Duration, position: Position) -> Upstream {
+    pub fn new(named: Vec<String>, learned: LearnedPeers, max_lag: Duration, position: Position) -> Upstream {
         let first =
             Url::from(named.iter().chain(&learned.members).next().expect("a replica has a source").as_str());
         let state = State {
@@ -115,7 +115,7 @@ impl Upstream {
         }
     }
 
-    /// The same, for a replica that was last current `age` before this process started.
+    /// Records that the replica was last current `age` before this process started.
     #[must_use]
     pub fn aged(self, age: Duration) -> Upstream {
         Upstream { age_at_start: age, ..self }
@@ -131,7 +131,7 @@ impl Upstream {
         self.state.lock().current_at.map(|(at, _)| at)
     }
 
-    /// Whether that was within `--replica-max-lag`.
+    /// Whether [`Upstream::current_at`] is within `--replica-max-lag` of `now`.
     pub fn is_current(&self, now: Duration) -> bool {
         self.current_at().is_some_and(|at| now.saturating_sub(at) < self.max_lag)
     }
@@ -174,8 +174,7 @@ impl Upstream {
         urls.iter().filter_map(|url| Some(format!("{url} {}", state.problems.get(url)?))).collect()
     }
 
-    /// Why this replica's history counts as abandoned: a source has gone on with another one, and no other source serves this one.
-    /// Silence neither begins nor ends that.
+    /// The reason why this replica's history counts as abandoned: a source has continued with another history, and no other source serves this replica. Silence of the sources neither begins nor ends that state.
     pub fn abandonment(&self) -> Option<String> {
         self.state.lock().learned.abandoned.clone()
     }
@@ -185,7 +184,7 @@ impl Upstream {
         self.state.lock().source.as_ref().map(|source| source.path.clone()).unwrap_or_default()
     }
 
-    /// This replica, and then those that follow it.
+    /// The status reports of this replica, and then of those that follow it.
     pub fn reports(&self, host: &impl ReplicaHost) -> Vec<Replica> {
         let (now, id) = (host.now(), host.ids().1);
         let source_id = self.state.lock().source.as_ref().map_or(0, |source| source.id);
@@ -235,7 +234,7 @@ impl Upstream {
         }
     }
 
-    /// Notes the failure of a source.
+    /// Records the failure of a source, and logs it if it is new.
     pub(crate) fn note_problem(&self, url: &Url, error: &Error) {
         let problem = error.to_string();
         if self.state.lock().problems.insert(Url::clone(url), problem.clone()).as_ref() != Some(&problem) {
@@ -243,7 +242,7 @@ impl Upstream {
         }
     }
 
-    /// Notes the failure of a source and turns to the next one, unless the replica has done so already.
+    /// Records the failure of a source and switches to the next one, unless the replica has done so already.
     pub(crate) fn give_up(&self, url: &Url, error: &Error) {
         if *self.wanted.borrow() != *url {
             return;
@@ -269,8 +268,7 @@ impl Upstream {
         at.ok_or_else(|| Error::Unreachable("this replica is not connected to any source".to_owned()))
     }
 
-    /// Sends a request to the source `url`, and ends it if the replica turns to another one. Commands get more time then,
-    /// since they cannot be repeated without a response. The feed detects a silent source, so other calls wait as long as a client.
+    /// Sends a request to the source `url`, and cancels it if the replica switches to another source. Commands get more time then, since they cannot be repeated without a response. The feed detects a silent source, so other calls wait as long as a client does.
     pub(crate) async fn send(
         &self,
         host: &impl Host,
@@ -293,7 +291,7 @@ impl Upstream {
         };
         let limit = if is_feed { limit } else { limit.max(host.timeouts().1) };
         let mut response = clock::race(host.send(url, request, limit), abandoned).await?;
-        // Such a source cannot tell its successor from a rival, and would advise accordingly.
+        // The source still belongs to the cluster that this replica's cluster has replaced. It cannot know that, so its own refusal would give wrong advice.
         if response.refusal.is_some() && describe(host).continues(response.source.incarnation) {
             return Err(Error::Refused(Refusal::new(
                 Reason::Unavailable,
@@ -309,8 +307,7 @@ impl Upstream {
     }
 }
 
-/// Whether a refusal shows that `source` has gone on without the history of the replica `own`. The cluster that a failover has
-/// replaced shows nothing.
+/// Whether a refusal shows that `source` has continued without the history of the replica `own`. A refusal from the cluster that a failover has replaced does not count.
 fn shows_other_history(own: &Source, source: &Source, refusal: &Refusal) -> bool {
     let is_other = (source.cluster_id, source.incarnation) != (own.cluster_id, own.incarnation);
     let is_replaced = own.predecessor != 0 && own.predecessor == source.incarnation;

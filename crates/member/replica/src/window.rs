@@ -1,33 +1,34 @@
 //! Decides how many requests to a source are in flight, how many bytes each asks for, and when the next one is sent.
+//!
+//! The *width* is the number of requests that the round-trip time makes worthwhile: one for a near source, and more for a distant one.
 
 use std::time::Duration;
 
 /// The most requests in flight.
 const MAX_WIDTH: u32 = 8;
-/// The windows by which later responses may be ahead of the oldest one, so that a slow connection does not stop the others.
+/// The number of widths by which later responses may be ahead of the oldest one, so that a slow connection does not stop the others.
 const AHEAD: usize = 3;
 /// The shortest time between two requests in flight. A near source gets one at a time, which costs it the least.
 const MIN_GAP: Duration = Duration::from_millis(5);
 /// The shortest time between two requests to a near source under load, so that it responds to few of them.
 const PACE: Duration = Duration::from_millis(3);
-/// Requests that are held for longer are too many. TCP begins anew with slow start on a connection that is idle for 200 ms.
+/// If the source holds a request for longer than this, too many are open. TCP falls back to slow start on a connection that is idle for 200 ms.
 const SHORT_HOLD: Duration = Duration::from_millis(40);
 /// The bytes that the first request asks for, the fewest, and the most.
 const FIRST_BYTES: usize = 256 << 10;
 const MIN_BYTES: usize = 32 << 10;
 const MAX_BYTES: usize = 1 << 20;
-/// Later ones ask for what arrives in this time, so that a slow link has room for reads and renewals.
+/// Later requests ask for as many bytes as arrive in this time, so that a slow link has room for reads and renewals.
 const PIECE_TIME: Duration = Duration::from_secs(2);
-/// The bytes that a link must carry in that time for each connection. If more connections share it, TCP leaves some of them
-/// silent for many seconds, as if their source was lost.
+/// The bytes that a link must carry in [`PIECE_TIME`] for each connection. If more connections share it, TCP leaves some of them silent for many seconds, as if their source was lost.
 const SHARE: usize = 128 << 10;
 
 /// What a response shows about the data that its source has left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Backlog {
-    /// Nothing, since it belongs to a read or a write.
+    /// The response shows nothing, since it belongs to a read or a write.
     Unknown,
-    /// The source has sent its last entries, which were so many.
+    /// The source has sent its last entries. The value is their number.
     Sent(usize),
     /// The source has more.
     Remains,
@@ -44,7 +45,7 @@ pub(crate) struct Window {
     round_trip: Option<Duration>,
     bytes: usize,
     backlog: Backlog,
-    /// Whether much remains. After a short response, what remains has only just arrived at the source.
+    /// Whether the source has much more data. After a short response, the remaining data has only just arrived at the source.
     is_far_behind: bool,
     /// The number of open requests that the source has work for.
     wanted: usize,
@@ -69,7 +70,7 @@ impl Window {
         self.max_width = if is_allowed { MAX_WIDTH } else { 1 };
     }
 
-    /// Notes a response with `size` bytes of data, after which so many requests are still `open`.
+    /// Records a response with `size` bytes of data. `open` is the number of requests that are still open.
     pub(crate) fn receive(&mut self, took: Duration, size: usize, backlog: Backlog, open: usize) {
         // The fastest request estimates the round trip. A route can become longer, so slower requests raise the estimate a little,
         // as far as that allows more overlap.
@@ -78,9 +79,9 @@ impl Window {
         if size > 0 {
             self.bytes = (size as f64 * PIECE_TIME.div_duration_f64(took)) as usize;
             let used = self.connections().min(open + 1);
-            // A quick response may have been too short to show what the link carries.
+            // A quick response may have been too short to show the link's capacity, so it never lowers the number of connections.
             let least = if took < PIECE_TIME / 2 { used + 1 } else { 1 };
-            // One more, since on a long or lossy link each connection is slow by itself.
+            // One connection more than the measured rate fills, since on a long or lossy link each connection is slow by itself.
             self.shares = (self.bytes.saturating_mul(used).div_ceil(SHARE) + 1).max(least);
         } else if backlog == Backlog::Unknown {
             self.shares = usize::MAX;
@@ -89,7 +90,7 @@ impl Window {
         self.is_far_behind = backlog == Backlog::Remains && !(1..FIRST_BYTES / 2).contains(&size);
         self.wanted = match backlog {
             Backlog::Unknown | Backlog::Remains => usize::MAX,
-            // One more than before this response, or one fewer.
+            // A prompt response with entries allows one more open request than before it, and any other one fewer.
             Backlog::Sent(1..) if took < round_trip + SHORT_HOLD => open + 2,
             Backlog::Sent(_) => open.max(1),
         };
@@ -100,7 +101,7 @@ impl Window {
         self.shares.min(self.width() as usize)
     }
 
-    /// The same on a fast link.
+    /// The number of requests that may be in flight on a link with enough bandwidth.
     pub(crate) fn width(&self) -> u32 {
         (self.round_trip.unwrap_or_default().div_duration_f32(MIN_GAP) as u32).clamp(1, self.max_width)
     }
@@ -185,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_that_are_slow_by_themselves_get_company() {
+    fn individually_slow_connections_are_joined_by_more() {
         for (bytes_per_second, expected) in [(40_000, 3), (60_000, 8)] {
             let mut window = Window::new(11 << 20);
             for _ in 0..10 {

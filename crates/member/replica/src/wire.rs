@@ -1,4 +1,4 @@
-//! The requests of replicas and the responses of their sources. Both are protobuf, behind a byte that names the compression.
+//! The requests of replicas and the responses of their sources. Both are protobuf, after one byte that names the compression.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -19,7 +19,7 @@ const PLAIN: u8 = 0;
 const DEFLATE: u8 = 1;
 /// Shorter messages are not compressed.
 const SHORT: usize = 1 << 10;
-/// So much of a long message is tried first. Deflating encrypted or compressed values gains nothing, and is slower than a link.
+/// The size of the sample that is deflated before a long message. Deflating encrypted or compressed values gains nothing, and is slower than a link.
 const SAMPLE: usize = 32 << 10;
 /// The longest message, before and after decompression. It must hold any entry that `--max-request-bytes` admits.
 pub const LONGEST: usize = 2 << 30;
@@ -35,7 +35,7 @@ pub fn encode(message: &impl Message) -> Bytes {
     deflate(&plain[1..]).unwrap_or(plain).into()
 }
 
-/// None unless it saves a twentieth.
+/// Compresses `bytes`. Returns None unless that saves a twentieth.
 fn deflate(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut encoder = DeflateEncoder::new(vec![DEFLATE], Compression::fast());
     let compressed = encoder.write_all(bytes).and_then(|()| encoder.finish()).ok()?;
@@ -67,7 +67,7 @@ pub struct Request {
     /// The replica's ID.
     #[prost(fixed64, tag = "3")]
     pub replica: u64,
-    /// Its last entry.
+    /// The replica's last entry.
     #[prost(message, required, tag = "4")]
     pub position: Position,
     /// The number of replicas that have relayed the request. With `promoted`: 1 if the receiver must not pass it on.
@@ -79,10 +79,10 @@ pub struct Request {
     /// With a request for a snapshot: the report of the replica.
     #[prost(message, optional, tag = "7")]
     pub report: Option<Replica>,
-    /// Its place among the requests in flight.
+    /// The request's place among the requests in flight.
     #[prost(message, optional, tag = "8")]
     pub turn: Option<Turn>,
-    /// None only asks for [`Response::source`] and [`Response::followers`].
+    /// The call. A request without one only asks for [`Response::source`] and [`Response::followers`].
     #[prost(oneof = "Call", tags = "10, 11, 12, 13, 14, 15, 16, 17, 18")]
     pub call: Option<Call>,
 }
@@ -99,7 +99,7 @@ pub struct Turn {
     /// Whether the previous request was still in flight. This one then continues it, whatever its own position or offset is.
     #[prost(bool, tag = "3")]
     pub waits: bool,
-    /// The ID of the only process that may serve it, since a load balancer can lead to several. 0 before one has responded.
+    /// The ID of the only process that may serve the request, since a load balancer can lead to several. 0 before any has responded.
     #[prost(fixed64, tag = "4")]
     pub source: u64,
     /// The bytes of entries that the replica wants.
@@ -107,7 +107,7 @@ pub struct Turn {
     pub bytes: u64,
 }
 
-/// An entry of the log.
+/// The identity of a log entry, by which a replica and its source compare their histories.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Position {
     /// Its index.
@@ -127,7 +127,7 @@ impl Position {
         Position { index: entry.index.0, term: entry.term.0, checksum: Some(crc32c::crc32c(&entry.data)) }
     }
 
-    /// Whether these can be the same entry. Terms alone repeat in a cluster that was put back to an older disk.
+    /// Whether two positions can be the same entry. Terms alone repeat in a cluster that was rolled back to an older disk.
     pub(crate) fn matches(self, other: Position) -> bool {
         let checksums = self.checksum.zip(other.checksum);
         (self.index, self.term) == (other.index, other.term)
@@ -159,12 +159,12 @@ pub enum Call {
     /// The IDs of the members, if all of them would honour a fence.
     #[prost(message, tag = "16")]
     CheckMembers(()),
-    /// The hash of a majority of the voters, taken at most so many milliseconds ago.
+    /// The hash of a majority of the voters, taken at most this many milliseconds ago.
     #[prost(uint64, tag = "17")]
     Hash(u64),
-    /// What a member knows about a move to the replica at this peer URL.
+    /// A member's check of the replica at this peer URL, before its promotion.
     #[prost(string, tag = "18")]
-    Survey(String),
+    ReplicaCheck(String),
 }
 
 /// The state of a cluster, to be compared with a replica's.
@@ -185,14 +185,14 @@ pub struct Hash {
     /// The checksums of users, roles, leases and members, by index.
     #[prost(btree_map = "uint64, fixed64", tag = "5")]
     pub states: BTreeMap<u64, u64>,
-    /// Whether the source knows that the cluster's history has no other hash.
+    /// Whether the source knows that equal histories cannot give another hash, as they can for an empty, compacted store.
     #[prost(bool, tag = "6")]
     pub is_unambiguous: bool,
 }
 
 /// A member's view of a replica that is about to be promoted.
 #[derive(Clone, PartialEq, Message)]
-pub struct Survey {
+pub struct ReplicaCheck {
     /// The ID of the process at the replica's peer URL; 0 if none responds.
     #[prost(fixed64, tag = "1")]
     pub reached: u64,
@@ -201,7 +201,7 @@ pub struct Survey {
     pub settings: BTreeMap<String, String>,
 }
 
-/// A replica and those that follow it. Empty in most requests.
+/// The status reports of a replica and of those that follow it. Empty in most requests.
 #[derive(Clone, PartialEq, Message)]
 pub struct Reports {
     /// The sender comes first.
@@ -212,7 +212,7 @@ pub struct Reports {
     pub peer_urls: Vec<String>,
 }
 
-/// A place in a snapshot.
+/// A request for the next piece of a snapshot.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct NextPiece {
     /// The transfer; 0 begins one.
@@ -237,7 +237,7 @@ pub struct Commands {
     pub data: Vec<Bytes>,
 }
 
-/// Leases.
+/// The leases to renew.
 #[derive(Clone, PartialEq, Message)]
 pub struct Leases {
     /// Their IDs.
@@ -263,7 +263,7 @@ pub struct Response {
     /// The read index.
     #[prost(uint64, tag = "5")]
     pub read_index: u64,
-    /// The places of the commands that were too large to be proposed.
+    /// The positions, in the request, of the commands that were too large to be proposed.
     #[prost(uint32, repeated, tag = "6")]
     pub too_large: Vec<u32>,
     /// The new time of each lease, as the leader reports it to members.
@@ -278,9 +278,9 @@ pub struct Response {
     /// The hash of the cluster.
     #[prost(message, optional, tag = "10")]
     pub hash: Option<Hash>,
-    /// The survey.
+    /// The member's check of a replica before its promotion.
     #[prost(message, optional, tag = "11")]
-    pub survey: Option<Survey>,
+    pub replica_check: Option<ReplicaCheck>,
     /// Without a call, for a replica of the source's incarnation: the peer URLs of the source's direct followers.
     #[prost(string, repeated, tag = "12")]
     pub followers: Vec<String>,
@@ -304,7 +304,7 @@ pub struct Source {
     /// [`apply::Lineage::is_continuous`].
     #[prost(bool, tag = "5")]
     pub is_continuous: bool,
-    /// The IDs of the replicas through which it gets entries, and its own if it is one.
+    /// The IDs of the replicas through which this source gets entries, and its own ID if it is a replica. Empty for a member.
     #[prost(fixed64, repeated, tag = "6")]
     pub path: Vec<u64>,
     /// The newest term that it knows.
@@ -363,7 +363,7 @@ pub struct Refusal {
     /// The explanation for operators. It follows the URL of the source.
     #[prost(string, tag = "2")]
     pub text: String,
-    /// For a replica of the source's predecessor: the [`apply::Succession`] as JSON, which can take the place of a snapshot.
+    /// For a replica of the cluster that the source's promotion has replaced: the [`apply::Succession`] as JSON, which can replace a snapshot.
     #[prost(bytes = "bytes", tag = "3")]
     pub succession: Bytes,
 }
@@ -375,21 +375,21 @@ impl Refusal {
     }
 }
 
-/// The kinds of refusals. Except after the first, the call has had no effect.
+/// The kinds of refusals. Except with `Unknown`, the call has had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
 pub enum Reason {
     /// The outcome is unknown.
     Unknown = 0,
-    /// The source cannot serve the call at the moment.
+    /// The source cannot serve the call at present.
     Unavailable = 1,
-    /// It has too much work.
+    /// The source has too much work.
     Busy = 2,
-    /// Its log begins after the replica's position.
+    /// The source's log begins after the replica's position.
     NeedsSnapshot = 3,
-    /// It has the replica's incarnation and other entries.
+    /// The source has the replica's incarnation, but other entries.
     Diverged = 4,
-    /// It never will, unless an operator changes something.
+    /// The source will never serve this replica, unless an operator changes something.
     Incompatible = 5,
 }
 

@@ -1,10 +1,8 @@
 //! `--access-log`: who did what to which keys.
 //!
-//! **Problem.** Somebody asks who has deleted a key, and neither the store nor the log of the server knows.
+//! **Problem.** An operator needs to know who has deleted a key, and neither the store nor the server log records that.
 //!
-//! **Idea.** What becomes known of a call is an [`AccessEntry`]. The services of `grpc` know their callers. Keys that go with an
-//! expired lease have none, and the leader tells of these. Entries have no values, passwords or tokens. The binary makes lines of them and
-//! writes these on a thread of its own, so that no request waits for a disk.
+//! **Idea.** Each RPC produces an [`AccessEntry`], which `grpc` fills in with the caller. Keys that are deleted by the expiry of a lease have no caller, so the leader logs these deletions. Entries contain no values, passwords or tokens. The binary formats the entries and writes them on a thread of its own, so that no request waits for a disk.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -24,32 +22,32 @@ use service::operations::{KeyOperation, OperationKind};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AccessLevel {
-    /// What changes something, and what was refused and would have. Also snapshots and wrong passwords.
+    /// Logs writes, including refused ones, and also snapshots and wrong passwords.
     #[default]
     Write,
-    /// Every call.
+    /// Logs every RPC.
     All,
 }
 
 /// The access log.
 #[derive(Clone)]
 pub struct AccessLog {
-    /// The entries that are wanted.
+    /// Which RPCs are logged.
     pub level: AccessLevel,
-    /// Takes an entry. Never waits.
+    /// Queues an entry for writing, without blocking.
     pub write: Arc<dyn Fn(&AccessEntry<'_>) + Send + Sync>,
-    /// What became of its lines.
+    /// How many lines were written or lost.
     pub counts: Arc<AccessCounts>,
 }
 
-/// Lines of the access log.
+/// Counters of the lines of the access log.
 #[derive(Debug, Default)]
 pub struct AccessCounts {
-    /// Those that were written.
+    /// The lines that were written.
     pub written: AtomicU64,
-    /// Those that were lost, since the disk is full or too slow.
+    /// The lines that were lost, because the disk is full or too slow.
     pub lost: AtomicU64,
-    /// When the last one was lost.
+    /// When a line was last lost.
     pub last_loss: Mutex<Option<Instant>>,
 }
 
@@ -59,18 +57,18 @@ impl fmt::Debug for AccessLog {
     }
 }
 
-/// What is known of a call. Texts are empty and numbers 0 where there is nothing to tell.
+/// The record of one RPC. A field that does not apply is empty or 0.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AccessEntry<'a> {
     /// The path of the method, or [`EXPIRED`].
     pub method: &'a str,
-    /// From the request to the last answer.
+    /// The time from the request to the last response.
     pub took: Duration,
     /// The client's address; none on a Unix socket.
     pub remote: Option<SocketAddr>,
-    /// What the client calls itself.
+    /// The client's `user-agent` header.
     pub user_agent: &'a str,
-    /// Whom a proxy before this member says that it speaks for.
+    /// The original client, according to a proxy in front of this member.
     pub forwarded_for: &'a str,
     /// The common name in the client's certificate.
     pub common_name: &'a str,
@@ -78,11 +76,11 @@ pub struct AccessEntry<'a> {
     pub user: &'a str,
     /// What was done to which keys, in this order.
     pub operations: &'a [KeyOperation],
-    /// The lease that was granted or ended.
+    /// The lease that was granted or revoked, or that has expired.
     pub lease: i64,
-    /// The revision of the answer, at which a write took effect.
+    /// The revision in the response. For a write, it is the revision at which the write took effect.
     pub revision: i64,
-    /// Anything else that was asked for, as etcd logs it.
+    /// The other arguments of the request, in the form in which etcd logs them.
     pub request: &'a str,
     /// The name of the gRPC code.
     pub code: &'a str,
@@ -90,16 +88,16 @@ pub struct AccessEntry<'a> {
     pub error: &'a str,
 }
 
-/// Stands in the place of a method where a lease has expired.
+/// The `method` of an entry that records the expiry of a lease.
 pub const EXPIRED: &str = "lease-expired";
 
 /// The most keys of an expired lease in one entry of the access log.
 const EXPIRED_KEYS_PER_ENTRY: usize = 10_000;
 
 impl AccessLog {
-    /// Tells which keys an applied entry has deleted, if it ends a lease that nobody has renewed. `data` is the entry's payload.
+    /// Logs the keys that an applied entry has deleted, if the entry revokes an expired lease. `data` is the entry's payload.
     pub(crate) fn expired(&self, data: &[u8], applied: &Applied, took: Duration) {
-        // Somebody waits for the revocation of a lease by a client, and tells of it.
+        // A client's revocation has a request ID, and the RPC that waits for it logs it.
         if applied.op != Op::LeaseRevoke || applied.id != 0 {
             return;
         }
@@ -112,7 +110,7 @@ impl AccessLog {
             deleted: 1,
             ..KeyOperation::on(OperationKind::Delete, event.key.clone())
         });
-        // In parts, since a lease may have millions of keys.
+        // A lease may have millions of keys, so they are split over several entries.
         for _ in 0..events.len().div_ceil(EXPIRED_KEYS_PER_ENTRY) {
             (self.write)(&AccessEntry {
                 method: EXPIRED,

@@ -1,7 +1,6 @@
 //! Which client wrote which revision, for `cairn log`.
 //!
-//! The Raft log does not contain client addresses. So each member remembers the authors of the writes that it served, and asks its
-//! peers for the others (`calls::authors`). The memory is bounded, and lost at a restart; the access log is the durable record.
+//! The Raft log does not contain client addresses. So each member remembers the authors of the writes that it served, and queries its peers for the others (`calls::authors`). The memory is bounded, and lost at a restart; the access log is the durable record.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -14,14 +13,14 @@ use apply::Applied;
 use parking_lot::Mutex;
 use prost::Message as _;
 
-/// How many writes are remembered, and how many ends of leases.
-const KEPT: usize = 100_000;
+/// The most writes that are remembered. The same limit applies to lease revocations.
+const MAX_RECORDS: usize = 100_000;
 
 /// The bytes of a user name or user agent that are remembered.
 const NAME_BYTES: usize = 64;
 
 /// The slots of the cache through which the writes of one client share an allocation.
-const CACHED: usize = 1_024;
+const CACHE_SLOTS: usize = 1_024;
 
 /// The client of a request.
 #[derive(Clone, Copy, Debug)]
@@ -30,11 +29,11 @@ pub struct Writer<'a> {
     pub user: &'a str,
     /// None on a Unix socket.
     pub address: Option<IpAddr>,
-    /// What the client calls itself.
+    /// The client's `user-agent` header.
     pub user_agent: &'a [u8],
 }
 
-/// A lease whose end deleted keys.
+/// A lease whose revocation or expiry has deleted keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseEnd {
     /// The lease's ID.
@@ -45,11 +44,11 @@ pub struct LeaseEnd {
 
 /// The authors that one member knows.
 #[derive(Default)]
-pub struct Authors(Mutex<Known>);
+pub struct Authors(Mutex<Records>);
 
 #[derive(Default)]
-struct Known {
-    /// Both are sorted by revision.
+struct Records {
+    /// This queue and `lease_ends` are sorted by revision.
     writes: VecDeque<(i64, Write)>,
     lease_ends: VecDeque<(i64, LeaseEnd)>,
     cache: Vec<Option<Arc<Client>>>,
@@ -73,8 +72,7 @@ impl Authors {
         self.revoked(revision, 0, writer);
     }
 
-    /// Records that `writer` revoked a lease, with `revision` in the response. That is the revision of another client if the lease
-    /// had no keys, so it only counts if the lease's end is recorded there, too.
+    /// Records that `writer` revoked a lease, and got `revision` in the response. If the lease had no keys, another client has created that revision. So the record counts only if `lease_ends` has the same lease at that revision.
     pub fn revoked(&self, revision: i64, lease: i64, writer: Writer<'_>) {
         let cut = |name: &[u8]| name.len().min(NAME_BYTES);
         let (user, agent) = (writer.user.as_bytes(), writer.user_agent);
@@ -85,38 +83,38 @@ impl Authors {
             None => 0,
         };
         let hash = [user, agent, &bits.to_le_bytes()].into_iter().fold(0, crc32c::crc32c_append);
-        let mut known = self.0.lock();
-        known.cache.resize(CACHED, None);
-        let slot = &mut known.cache[hash as usize % CACHED];
+        let mut records = self.0.lock();
+        records.cache.resize(CACHE_SLOTS, None);
+        let slot = &mut records.cache[hash as usize % CACHE_SLOTS];
         slot.take_if(|client| (&*client.user, &*client.user_agent, client.address) != (user, agent, address));
         let new = || Arc::new(Client { user: user.into(), address, user_agent: agent.into() });
         let client = Arc::clone(slot.get_or_insert_with(new));
-        insert(&mut known.writes, revision, Write { client, revoked: lease });
+        insert(&mut records.writes, revision, Write { client, revoked: lease });
     }
 
-    /// Records the end of a lease, if an applied entry is one. `data` is the entry's payload.
+    /// Records a [`LeaseEnd`] if an applied entry has revoked a lease with keys. `data` is the entry's payload.
     pub(crate) fn applied(&self, data: &[u8], applied: &Applied) {
         if applied.op == Op::LeaseRevoke
             && let Some((revision, _)) = applied.events.as_ref().filter(|(_, events)| !events.is_empty())
             && let Some(revoke) = InternalRaftRequest::decode(data).ok().and_then(|entry| entry.lease_revoke)
         {
-            // No request waits for an expiry. etcd gives its expiries an ID, so they look like revocations.
+            // Cairn proposes an expiry without a request ID. etcd gives its expiries an ID, so they count as a client's revocations.
             let end = LeaseEnd { lease: revoke.id, has_expired: applied.id == 0 };
             insert(&mut self.0.lock().lease_ends, *revision, end);
         }
     }
 
-    /// The lease whose end created `revision`, if that is known.
+    /// The lease whose revocation or expiry created `revision`, if that is known.
     pub fn lease_end(&self, revision: i64) -> Option<LeaseEnd> {
-        at(&self.0.lock().lease_ends, revision).next().copied()
+        items_at(&self.0.lock().lease_ends, revision).next().copied()
     }
 
     /// The authors of those `revisions` that this member served.
     pub(crate) fn of(&self, revisions: &[i64]) -> BTreeMap<i64, Author> {
         let author = |&revision: &i64| {
             let lease = self.lease_end(revision).map_or(0, |end| end.lease);
-            let known = self.0.lock();
-            let client = &at(&known.writes, revision).find(|write| write.revoked == lease)?.client;
+            let records = self.0.lock();
+            let client = &items_at(&records.writes, revision).find(|write| write.revoked == lease)?.client;
             let author = Author {
                 user: String::from_utf8_lossy(&client.user).into_owned(),
                 address: client.address.map(|ip| ip.to_canonical().to_string()).unwrap_or_default(),
@@ -130,14 +128,14 @@ impl Authors {
 
 /// Inserts into a sorted queue, and drops the oldest item of a full one. Revisions arrive almost in order.
 fn insert<T>(queue: &mut VecDeque<(i64, T)>, revision: i64, item: T) {
-    if queue.len() == KEPT {
+    if queue.len() == MAX_RECORDS {
         queue.pop_front();
     }
     let later = queue.iter().rev().take_while(|(other, _)| *other > revision).count();
     queue.insert(queue.len() - later, (revision, item));
 }
 
-fn at<T>(queue: &VecDeque<(i64, T)>, revision: i64) -> impl Iterator<Item = &T> {
+fn items_at<T>(queue: &VecDeque<(i64, T)>, revision: i64) -> impl Iterator<Item = &T> {
     let first = queue.partition_point(|(other, _)| *other < revision);
     queue.range(first..).take_while(move |(other, _)| *other == revision).map(|(_, item)| item)
 }
@@ -153,7 +151,7 @@ mod tests {
     #[test]
     fn the_newest_authors_are_kept_in_whatever_order_they_arrive() {
         let authors = Authors::default();
-        let last = KEPT as i64 + 10;
+        let last = MAX_RECORDS as i64 + 10;
         for revision in (2..=last).step_by(2).flat_map(|even| [even, even - 1]) {
             authors.wrote(revision, writer(&format!("user {}", revision % 3_000)));
         }

@@ -1,20 +1,14 @@
 //! Opens the data directory of a member, or creates it.
 //!
-//! [`controllers::startup`] has the steps of a start. This module has their files, and the checks of the directories.
+//! [`controllers::startup`] has the steps of a start. This module gives them access to the files, and checks the directories.
 //!
-//! Term and vote are synced before any answer that rests on them leaves. A member whose log is shorter than what it once
-//! acknowledged would break its promises, so a disk that was wiped does not come back under the same id: the member is removed
-//! and added anew, and its peers refuse it until then ([`controllers::identity`]).
+//! The term and the vote are synced before any response that depends on them is sent. A member whose log is shorter than what it once acknowledged would break Raft's safety. So a member with a wiped disk does not come back under the same ID: it is removed and added again, and its peers refuse it until then ([`controllers::identity`]).
 //!
-//! Every member executes an entry alike, or not at all. At an entry that this version cannot read (a kind, a request or a member
-//! change of a later version, or a higher cluster version) the member stops before it and names it. A later version continues
-//! from there.
+//! Every member executes an entry in the same way, or not at all. This version may be unable to read an entry: an entry type, a request or a membership change of a later version, or a higher cluster version. The member then stops before that entry and logs it. A later version continues from there.
 //!
-//! A failed write or sync stops the process and is never retried. Only preparing a file is: if the next segment of the log cannot
-//! be made, the current one grows until it can. A process that restarts on the same page cache cannot know which unsynced writes
-//! the disk has, so the WAL writes its last batch once more and syncs it before trusting what it reads. redb does nothing of the
-//! kind: if a flush's sync failed, the process restarts without a reboot, and the power then fails, redb's file may not open. The
-//! member then refuses to start and says so.
+//! A failed write or sync stops the process and is never retried. The only exception is the preparation of the WAL's next segment: if that fails, the current segment grows until a retry succeeds.
+//!
+//! A process that restarts without a reboot cannot know which unsynced writes in the page cache have reached the disk. So the WAL writes its last batch again, and syncs it, before it trusts what it reads. redb has no such step: if the sync of a flush fails, the process restarts without a reboot, and the power then fails, redb's file may not open. The member then refuses to start, and logs the reason.
 
 pub(crate) mod first_start;
 mod first_state;
@@ -22,9 +16,9 @@ pub(crate) mod force_new_cluster;
 pub(crate) mod forgotten_force;
 pub(crate) mod mismatch;
 pub(crate) mod own_backups;
-pub(crate) mod second_name;
+pub(crate) mod db_hard_link;
 pub(crate) mod supervisors;
-pub(crate) mod takeover;
+pub(crate) mod conversion;
 pub(crate) mod urls;
 
 use std::fmt;
@@ -53,16 +47,16 @@ const DAMAGED_FILE: &str = "this file is damaged, so the member cannot start. Ch
     instead. If this member has the only copy of the data, delete this file, and start it with \
     --force-new-cluster";
 
-/// The reason why a member could not start. Nothing on disk was changed, unless the text says so.
+/// The reason why a member could not start. Nothing on disk was changed, unless the message states otherwise.
 #[derive(Debug)]
 pub enum StartError {
     /// A directory or file could not be created, opened or locked.
     Io(PathBuf, io::Error),
     /// Another process uses the data directory.
     InUse(PathBuf),
-    /// The directory has files that Cairn did not write. The text follows the path.
+    /// The directory has files that Cairn did not write. The string explains what is wrong at the path.
     NotOurs(PathBuf, String),
-    /// The member's files are incomplete or outdated. The text follows the path.
+    /// The member's files are incomplete or outdated. The string explains what is wrong at the path.
     Damaged(PathBuf, String),
     /// etcd's data directory could not be converted, and is unchanged.
     Takeover(migrate::Error),
@@ -112,8 +106,8 @@ impl fmt::Display for StartError {
             Self::Backend(error) => write!(f, "backend: {error}"),
             Self::Machine(error) => write!(f, "cannot load the state from the database: {error}"),
             Self::Raft(error) => write!(f, "raft: {error}"),
-            Self::Cluster(words) => f.write_str(words),
-            // Start scripts wait for etcd's words.
+            Self::Cluster(message) => f.write_str(message),
+            // Start scripts search the output for etcd's message, so the text begins with it.
             Self::Removed(id) => write!(
                 f,
                 "member {id:x}: the member has been permanently removed from the cluster; data-dir used by this \
@@ -145,12 +139,12 @@ impl From<migrate::Error> for StartError {
     }
 }
 
-/// A time in seconds since 1970, as the names of files have it.
+/// Formats a Unix time in seconds for use in a file name.
 pub(crate) fn file_time(time: i64) -> String {
     backup::time_text(time).replace(':', "")
 }
 
-/// The contents of a file without which a member can run. If it is damaged or unreadable, that is logged.
+/// Returns the contents of an optional file. If the file is damaged or unreadable, logs a warning and returns None.
 pub(crate) fn or_warn<T>(read: Result<Option<T>, datadir::Error>) -> Option<T> {
     read.inspect_err(|error| {
         tracing::warn!(
@@ -163,69 +157,68 @@ pub(crate) fn or_warn<T>(read: Result<Option<T>, datadir::Error>) -> Option<T> {
     .flatten()
 }
 
-/// Where a process gets the order of its entries from.
+/// What decides the order of a process's entries: Raft on a member, and the source on a replica.
 pub(crate) enum Ordering {
     Raft(Box<Node>),
-    /// A replica's source. These entries of the WAL are not applied yet, and the last one on disk is at this position.
+    /// The replica's source decides. The fields are the entries of the WAL that are not applied yet, and the position of the last entry on disk.
     Source(Vec<Entry>, Position),
 }
 
 /// A member or a replica whose data directory is open, and that does not run yet.
 pub struct Opened {
-    /// Its database.
+    /// The database.
     pub backend: Backend,
-    /// Its state machine and its WAL.
+    /// The state machine and the WAL.
     pub stored: StoredMember,
-    /// What its directory records about it.
+    /// What the data directory records besides the database and the WAL.
     pub state: MemberState,
-    /// The IDs that it presents to its peers.
+    /// The IDs of data directories that the member presents to its peers, which detect an emptied disk by them.
     pub directory_ids: DirectoryIds,
     /// True at the first start of a member.
     pub is_new: bool,
-    /// Members that the log does not name yet.
+    /// The other members, if this member has just joined and its log does not list them yet.
     pub remotes: Vec<Other>,
-    /// Held for as long as the member runs.
+    /// The lock on the data directory, which is held for as long as the member runs.
     pub lock: Box<dyn Guard>,
 }
 
 /// Creates the directories that are missing, and locks the data directory for this process.
-fn claim_dirs(dir: &DataDir) -> Result<Box<dyn Guard>, StartError> {
+fn create_and_lock(dir: &DataDir) -> Result<Box<dyn Guard>, StartError> {
     dir.create()?;
     let lock = dir.lock()?;
     dir.create_wal_parent()?;
     Ok(lock)
 }
 
-/// Closes the store after a start that has failed. redb writes then, and panics at some damaged pages, which must not hide
-/// the error.
-struct Closing(Option<Backend>);
+/// Closes the database after a failed start. redb writes while it closes, and panics at some damaged pages. That panic must not hide the error of the start.
+struct CloseGuard(Option<Backend>);
 
-impl Drop for Closing {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
         let backend = self.0.take();
         let _ = catch_unwind(AssertUnwindSafe(|| drop(backend)));
     }
 }
 
-/// Opens the data directory that [`crate::prepare`] has left, and creates it if it is missing.
+/// Opens the data directory after [`crate::prepare`], and creates it if it is missing.
 ///
 /// # Errors
 /// The files are damaged or do not belong together, the cluster refuses a new member, or the disk has failed.
 pub fn open(config: &Config) -> Result<Opened, StartError> {
     let dir = config.dir();
-    let lock = claim_dirs(&dir)?;
+    let lock = create_and_lock(&dir)?;
     let is_new = !dir.wal_exists()?;
     if config.duties.force_new_cluster {
         check_forced_start(config, is_new).map_err(StartError::Cluster)?;
     }
-    let mut closing = Closing(None);
+    let mut closing = CloseGuard(None);
     let (stored, remotes) = open_stored(config, &mut closing, is_new)?;
     let backend = closing.0.clone().expect("the database is open");
-    leave_note(&dir);
+    write_readme(&dir);
     move_record(config);
     backend.set_wal_disk(backend::pace::Disk::at(&config.wal_dir()));
     forgotten_force::record(config);
-    // No leader has written to this log: it is a founder's, or a restored one.
+    // No leader has written to such a log: it is the first log of an initial member, or comes from a restore.
     let has_first_state = stored.log_start.1 == Term(1) && stored.log.entries.is_empty();
     let is_unused = is_new || has_first_state && !config.duties.force_new_cluster;
     let state = dir.state()?;
@@ -242,12 +235,12 @@ pub fn open(config: &Config) -> Result<Opened, StartError> {
 /// Opens the database into `closing`, and reads or creates the WAL. Also returns the members that a new log does not name yet.
 fn open_stored(
     config: &Config,
-    closing: &mut Closing,
+    closing: &mut CloseGuard,
     is_new: bool,
 ) -> Result<(StoredMember, Vec<Other>), StartError> {
     let dir = config.dir();
     let state = dir.state()?;
-    let holder = dir.second_name()?;
+    let holder = dir.db_hard_link()?;
     let backend = closing.0.insert(open_backend(config, is_new)?);
     let mut files = MemberFiles { config, dir, remotes: Vec::new() };
     let stored = startup::recover(&mut files, &config.duties, backend, machine_options(config));
@@ -255,7 +248,7 @@ fn open_stored(
         controllers::joining::removed::record_removal(&files.dir, &config.duties.rejoin_token, id);
     }
     let stored = stored.map_err(|error| error.into_start_error(config))?;
-    second_name::keep(config, &state, holder);
+    db_hard_link::keep(config, &state, holder);
     Ok((stored, files.remotes))
 }
 
@@ -265,12 +258,12 @@ fn with_stored<T>(
     step: impl FnOnce(&Backend, &mut StoredMember) -> Result<T, StartError>,
 ) -> Result<T, StartError> {
     let _lock = config.dir().lock()?;
-    let mut closing = Closing(None);
+    let mut closing = CloseGuard(None);
     let (mut stored, _) = open_stored(config, &mut closing, false)?;
     step(closing.0.as_ref().expect("the database is open"), &mut stored)
 }
 
-/// Where an opened member or replica gets the order of its further entries from.
+/// Restores Raft for a member, or the log position for a replica.
 pub(crate) fn ordering(
     config: &Config,
     (id, machine, wal): (u64, &apply::Machine, &Wal),
@@ -299,7 +292,7 @@ fn open_backend(config: &Config, is_new: bool) -> Result<Backend, StartError> {
     opened.map_err(StartError::Backend)
 }
 
-/// Reads a member that does not run yet, and applies nothing.
+/// Reads the stored state of a member that does not run yet, without applying any entry.
 pub(crate) fn read_stored(config: &Config, backend: &Backend) -> Result<StoredMember, StartError> {
     let mut files = MemberFiles { config, dir: config.dir(), remotes: Vec::new() };
     let stored = startup::recover(&mut files, &config.duties, backend, machine_options(config));
@@ -323,7 +316,7 @@ pub(crate) fn replay(
         .map_err(|error| startup_error(config, error))
 }
 
-/// Finds the identity of a member that joins with the data of a replica, and writes the files of its first start but the WAL.
+/// For a replica that joins its cluster as a member and keeps its data: gets its member ID, and writes the files of a first start, except the WAL.
 pub(crate) fn prepare_join(config: &Config) -> Result<FirstLog, StartError> {
     let mut files = MemberFiles { config, dir: config.dir(), remotes: Vec::new() };
     let first = files.prepare_first_start().map_err(|error| error.into_start_error(config))?;
@@ -360,7 +353,7 @@ impl OpenError {
 /// Adds the paths of the files to an error.
 pub(crate) fn startup_error(config: &Config, error: StartupError) -> StartError {
     match error {
-        // `start` cannot tell while another process has the database open.
+        // `start` normally detects a lost WAL, but cannot while another process has the database open.
         StartupError::WalMissing(_) => StartError::Wal(WalError::Missing(config.wal_dir())),
         StartupError::Wal(error) if error.is_damage() => {
             let what = format!("write-ahead log: {error}. {}", migrate::rescue_advice(&config.dir()));
@@ -415,13 +408,13 @@ impl DataDirectory for MemberFiles<'_> {
     }
 }
 
-/// Tells an operator who looks for etcd's `member/snap/db` how to make a backup. The member does without it on a full disk.
-fn leave_note(dir: &DataDir) {
-    const NOTE: &str = "These are the files of a Cairn member. A copy of them is not a backup, and etcd \
+/// Writes a README that explains how to make a backup, for an operator who looks for etcd's `member/snap/db`. Errors are ignored, so that a member starts on a full disk.
+fn write_readme(dir: &DataDir) {
+    const README: &str = "These are the files of a Cairn member. A copy of them is not a backup, and etcd \
         cannot read them.\n\
         Use `etcdctl snapshot save FILE` while the member runs: etcd and Cairn can restore that file.\n";
     if let Ok(file) = dir.disk().create(&dir.member().join("README.txt")) {
-        let _ = file.write_at(NOTE.as_bytes(), 0);
+        let _ = file.write_at(README.as_bytes(), 0);
     }
 }
 
@@ -485,8 +478,7 @@ pub(crate) fn backend_options(config: &Config) -> Options {
     }
 }
 
-/// Syncs the directories above a new member's: synced files in them must not be lost with their directories. Those
-/// further up may belong to other users, and may refuse.
+/// Syncs the ancestors of a new member's directory, so that a power cut cannot lose synced files together with their directory. Only a failure at the parent is an error: the directories further up may belong to other users.
 fn sync_above(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
     let named = |dir: &Path| if dir.as_os_str().is_empty() { PathBuf::from(".") } else { dir.to_owned() };
     for (distance, above) in dir.ancestors().skip(1).map(named).enumerate() {

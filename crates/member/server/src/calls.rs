@@ -1,5 +1,4 @@
-//! Routes the requests of other members on the peer port, except Raft's messages, which [`peer`] handles. Those of the duties
-//! are in [`controllers::calls`].
+//! Routes the HTTP requests that arrive on the peer port, except Raft's messages, which [`peer`] handles. The requests between controllers are implemented in [`controllers::calls`].
 
 pub(crate) mod authors;
 pub(crate) mod leases;
@@ -21,14 +20,13 @@ use tokio::sync::mpsc;
 
 use crate::member::Member;
 
-/// The most requests that wait.
+/// The most requests that may be queued for this router.
 const MAX_WAITING: usize = 1024;
 
 const JSON: &str = "application/json";
 const PROTOBUF: &str = "application/protobuf";
 
-/// Serves the ports for peers. Requests that are not raft's are answered on the calling thread's runtime, each in a task of
-/// its own, until the member stops.
+/// Serves the peer ports until the member stops. Each request that is not Raft's runs in a task of its own, on the calling thread's runtime.
 pub fn serve_peers(member: Arc<Member>, listeners: Vec<Listener>) {
     let (sender, mut requests) = mpsc::channel::<Other>(MAX_WAITING);
     for listener in listeners {
@@ -38,22 +36,22 @@ pub fn serve_peers(member: Arc<Member>, listeners: Vec<Listener>) {
         loop {
             tokio::select! {
                 request = requests.recv() => {
-                    let Some((request, answer_to)) = request else { return };
+                    let Some((request, response_sender)) = request else { return };
                     let member = Arc::clone(&member);
                     tokio::spawn(async move {
-                        // The other member may have gone.
-                        let _ = answer_to.send(answer(&member, request).await);
+                        // The sender may have disconnected.
+                        let _ = response_sender.send(respond(&member, request).await);
                     });
                 }
-                // Those that wait are still answered, and later ones get `peer::STOPPING`.
+                // Queued requests still get their responses, and later ones get `peer::STOPPING`.
                 () = member.stopping(), if !requests.is_closed() => requests.close(),
             }
         }
     });
 }
 
-/// Answers a request by its route, if the table allows it.
-async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes> {
+/// Responds to a request, if the access rules in [`api::access`] allow its sender to use the route.
+async fn respond(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes> {
     let Some(route) = Route::find(Port::Peer, request.uri().path()) else {
         return go_compat::page::to_clean_path(&request).unwrap_or_else(not_found);
     };
@@ -64,31 +62,31 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
     }
     let method = request.method();
     match route {
-        Route::Feed => crate::replicas::source::answer(member, &request).await,
+        Route::Feed => crate::replicas::source::respond(member, &request).await,
         Route::Times | Route::Log if method != Method::POST => not_allowed(&Method::POST),
-        Route::Log => log::answer(member, request.body()).await,
-        Route::Times => times::answer(member, request.body()).await,
-        Route::Report => reports::answer(member, &request).await,
+        Route::Log => log::respond(member, request.body()).await,
+        Route::Times => times::respond(member, request.body()).await,
+        Route::Report => reports::respond(member, &request).await,
         Route::Authors if method != Method::POST => not_allowed(&Method::POST),
-        Route::Authors => authors::answer(member, request.body()),
+        Route::Authors => authors::respond(member, request.body()),
         _ if member.replication.is_replica() => {
             let was_member = member.replication.follower.as_ref().is_some_and(|follower| follower.was_member);
             controllers::calls::members::of_replica(
                 was_member.then(|| replica::ReplicaHost::member_urls(&**member)),
             )
         }
-        // As in etcd, without the header `Allow`.
+        // This response has no `Allow` header, as in etcd.
         Route::Leases | Route::LeasesBatch | Route::LeasesInternal if method != Method::POST => {
             error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed")
         }
         Route::Leases | Route::LeasesBatch | Route::LeasesInternal => {
-            leases::answer(member, request.uri(), request.body()).await
+            leases::respond(member, request.uri(), request.body()).await
         }
         _ => controllers::calls::respond(&**member, route, &request).await.unwrap_or_else(not_found),
     }
 }
 
-/// The sender of a request. Its token is checked only where it can matter, since that may need a read round.
+/// Identifies the sender of a request. The token is checked only if it can decide the access, since the check may need a read round.
 async fn caller(member: &Member, route: Route, request: &Request<Bytes>) -> Caller {
     let caller = peer::caller(request);
     let token = request.headers().get(AUTHORIZATION).and_then(|token| token.to_str().ok());

@@ -1,4 +1,4 @@
-//! The certificates that the member's handshakes use, which after a failed renewal are not those in the files.
+//! Reloads the member's certificates, and reports on them. The reports describe the certificates that handshakes use. After a failed reload, these differ from the files.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ pub(crate) async fn reload(member: &Member) {
     }
 }
 
-/// Why the member has never read one of its revocation lists. It is not ready until it has, so that a rollout stops here.
+/// The error of a revocation list that the member has never been able to read. The member is not ready while there is such an error, so that a rollout stops at this member.
 ///
 /// A list that breaks later does not count: that can happen to all members at once, and their open connections still work.
 pub async fn unread_revocation_list(member: &Member) -> Option<String> {
@@ -30,7 +30,7 @@ pub async fn unread_revocation_list(member: &Member) -> Option<String> {
     None
 }
 
-/// The private keys in use whose signatures can reveal them, each with the remedy.
+/// A warning, with its remedy, for each private key in use that its own signatures can reveal.
 pub fn unsafe_keys(config: &Config) -> BTreeSet<String> {
     let of_tokens = match &config.auth_token {
         AuthToken::Jwt(jwt) => jwt.weakness().map(|why| format!("the key of --auth-token: {why}")),
@@ -40,7 +40,7 @@ pub fn unsafe_keys(config: &Config) -> BTreeSet<String> {
     of_ports.chain(config.peer_tls.weakness()).chain(of_tokens).collect()
 }
 
-/// What the member's certificate would prove at its own peer port.
+/// How the member's own peer port would classify the member's certificate: as a peer's, as a client's, or as no proof at all.
 pub(crate) fn own(member: &Member) -> Certificate {
     let (config, cluster) = (member.config(), member.cluster());
     let is_secure = |url: &String| url.starts_with("https:") || url.starts_with("unixs:");
@@ -53,7 +53,7 @@ pub(crate) fn own(member: &Member) -> Certificate {
     }
 }
 
-/// Reports the result of the last reload.
+/// Reports the expiry times and the failures of the certificates, as of the last reload.
 pub fn certificates(member: &Member) -> Certificates {
     let (config, now) = (member.config(), backup::unix_time());
     let (mut times, mut failures) = (BTreeMap::new(), BTreeSet::new());

@@ -30,7 +30,7 @@ const KEY_BYTES: usize = 256;
 /// The watchers that are visited while a shard is locked once.
 const WATCHERS_PER_STEP: usize = 1_024;
 
-/// For how long a client counts as not reading, after that was last noted. The budget is asked every five seconds.
+/// For how long a report that a client does not read stays valid. The memory budget is polled for such clients every five seconds.
 const UNREAD_VALIDITY: Duration = Duration::from_secs(6);
 
 /// The connections of a member.
@@ -39,7 +39,7 @@ pub struct Clients(Arc<Mutex<Registry>>);
 
 #[derive(Default)]
 struct Registry {
-    /// By the ID of their account in the memory budget.
+    /// The open connections, by the ID of their account in the memory budget.
     open: BTreeMap<u64, Weak<OpenConnection>>,
     certificates: Certificates,
 }
@@ -49,9 +49,9 @@ pub struct OpenConnection {
     registry: Arc<Mutex<Registry>>,
     id: u64,
     remote: Option<SocketAddr>,
-    /// The holder of its certificate, and the last second of that certificate's validity.
+    /// The holder of the client's certificate, and the Unix time at which the certificate expires.
     certificate: Option<(Holder, i64)>,
-    /// On the member's clock.
+    /// When the connection was opened, by [`Member::now`].
     opened: Duration,
     requests: AtomicI64,
     state: Mutex<ConnectionState>,
@@ -62,14 +62,14 @@ struct ConnectionState {
     user: Box<str>,
     user_agent: Box<str>,
     streams: BTreeMap<StreamKey, SharedShard>,
-    /// When it was last found not to read, and for how many seconds it had not.
+    /// When the client was last found with an unread response, and for how many seconds it had not read by then.
     unread: Option<(Duration, u32)>,
 }
 
-/// The address of a stream's shard, and its ID there.
+/// Identifies a watch stream: the memory address of its shard, and its ID in that shard.
 type StreamKey = (usize, StreamId);
 
-/// Lists a watch stream with its connection, until this is dropped.
+/// Keeps a watch stream listed under its connection until this value is dropped.
 pub struct WatchRegistration(Arc<OpenConnection>, StreamKey);
 
 impl Clients {
@@ -133,8 +133,8 @@ impl OpenConnection {
         }
     }
 
-    /// Notes that the client has left a response unread for so many seconds.
-    pub fn note_unread(&self, seconds: u32, now: Duration) {
+    /// Records that the client has left a response unread for `seconds`.
+    pub fn record_unread(&self, seconds: u32, now: Duration) {
         self.state.lock().unread = Some((now, seconds));
     }
 
@@ -146,8 +146,7 @@ impl OpenConnection {
         WatchRegistration(Arc::clone(self), key)
     }
 
-    /// Describes the connection with its watches of keys in `range`, of which it lists the `limit` furthest behind. It stops
-    /// counting after about `most_visited` watches.
+    /// Describes the connection and its watches of keys in `range`. Lists the `limit` watches that are furthest behind, and stops counting after about `most_visited` watches.
     pub fn describe(
         &self,
         member: &Member,
@@ -163,7 +162,7 @@ impl OpenConnection {
             user: if state.user.is_empty() { common_name } else { &state.user }.to_owned(),
             user_agent: state.user_agent.to_string(),
         };
-        let unread = state.unread.filter(|(noted, _)| *noted + UNREAD_VALIDITY > now);
+        let unread = state.unread.filter(|(reported, _)| *reported + UNREAD_VALIDITY > now);
         let streams = state.streams.clone();
         drop(state);
 
@@ -204,9 +203,9 @@ impl OpenConnection {
 struct FoundWatches {
     limit: usize,
     count: i64,
-    /// The revision is [`i64::MAX`] for a watch that is current.
+    /// The first unsent revision and the keys of each kept watch. The revision is [`i64::MAX`] for a watch that is current.
     furthest: Vec<(i64, KeyRange)>,
-    /// Once there are enough: the revision from which a further watch is not kept.
+    /// Set once the list is full: a further watch is kept only if its first unsent revision is lower than this.
     cutoff: Option<i64>,
 }
 
@@ -237,7 +236,7 @@ fn shown_watch(member: &Member, keys: &KeyRange, unsent: i64) -> ClientWatch {
         KeyRange::Key(_) | KeyRange::Empty => Bytes::new(),
     };
     let behind = (member.store().current_revision() + 1).saturating_sub(unsent).max(0);
-    let written = (behind > 0).then(|| member.moments().written(unsent)).flatten();
+    let written = (behind > 0).then(|| member.time_index().written(unsent)).flatten();
     let behind_seconds = written.map_or(0, |time| (backup::unix_time() - time).max(0)) as f64;
     ClientWatch { key: cut(keys.start()), range_end, behind, behind_seconds }
 }

@@ -1,4 +1,4 @@
-//! The thread that gives ticks to raft and to leases.
+//! The thread that ticks Raft, the leases and the time index, once per heartbeat interval.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,7 +10,7 @@ use crate::membership::peer_events;
 /// Ticks until `stop` is set and the thread is unparked.
 pub(crate) fn run(member: &Member, stop: &AtomicBool) {
     let mut ticker = Ticker::new(member.now());
-    let mut moments = crate::moments::Ticker::default();
+    let mut revision_times = crate::revision_times::Ticker::default();
     let mut pace = crate::test_settings::first_election_pace(member.config().duties.election_ticks());
     while !stop.load(Ordering::Acquire) {
         let remaining = ticker.remaining(member);
@@ -32,7 +32,7 @@ pub(crate) fn run(member: &Member, stop: &AtomicBool) {
         if let Some(ticks) = pace {
             member.inbox().tick(ticks, false);
         }
-        moments.tick(member);
+        revision_times.tick(member);
         peer_events::disconnect_removed(member);
         member.drive();
     }

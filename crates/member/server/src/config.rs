@@ -1,12 +1,12 @@
 //! The settings of a member. The binary fills them from flags, environment and YAML.
 //!
 //! A new flag is a row in the table of flags (`settings/flags/table.rs`) and a field with the same name and default,
-//! here or in [`DutySettings`].
+//! here or in [`ControllerSettings`].
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use controllers::DutySettings;
+use controllers::ControllerSettings;
 use datadir::{DataDir, Local};
 use serde::Deserialize;
 use service::AuthToken;
@@ -26,24 +26,23 @@ pub enum ClusterState {
     Existing,
 }
 
-/// `--compression`: how long values are written to the database.
+/// `--compression`: the form in which large values are stored in the database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Compression {
-    /// As they are.
+    /// Uncompressed.
     #[default]
     None,
     /// With zstd, and dictionaries that the member trains.
     Zstd,
 }
 
-/// The settings of one member. Each field has the name and the default of its flag, or is left out (`skip`) and set by
-/// the binary, since several flags or none decide it.
+/// The settings of one member. Most fields have the name and the default of their flag. A field with `#[serde(skip)]` has no single flag, and the binary sets it.
 #[derive(Clone, Debug, Deserialize, SmartDefault)]
 #[serde(default, rename_all = "kebab-case")]
 pub struct Config {
-    /// Its name and addresses, and the settings of membership, leadership, compaction and repair.
-    pub duties: DutySettings,
+    /// The member's name and addresses, and the settings of membership, leadership, compaction and repair.
+    pub duties: ControllerSettings,
     /// `--data-dir`.
     pub data_dir: PathBuf,
     /// `--wal-dir`; without it the WAL is in the data directory.
@@ -62,11 +61,11 @@ pub struct Config {
     pub is_named_etcd: bool,
     /// `--restore-if-empty`: restore the newest backup instead of creating an empty cluster.
     pub restore_if_empty: bool,
-    /// `--allow-empty-start`: create an empty cluster even beside its own backups with data.
+    /// `--allow-empty-start`: create an empty cluster even if `--backup-url` has backups of this cluster with data.
     pub allow_empty_start: bool,
     /// `--ignore-unreadable-backups`: let a forced start, a promotion or a first start go on although the backups cannot be read.
     pub ignore_unreadable_backups: bool,
-    /// `--v2-deprecation`: any stage but `write-only` lets a takeover drop the keys of the v2 API.
+    /// `--v2-deprecation`: any stage but `write-only` lets a conversion drop the keys of the v2 API.
     #[default(vec!["write-only".to_owned()])]
     pub v2_deprecation: Vec<String>,
     /// `--replica-of`: the peer URLs of a replica's sources, best first.
@@ -75,7 +74,7 @@ pub struct Config {
     /// `--replica-max-lag`: the time after which a replica that is cut off no longer counts as current.
     #[default(Duration::from_secs(5))]
     pub replica_max_lag: Duration,
-    /// `--learner-reads`: as a learner, serve watches and linearizable reads.
+    /// `--learner-reads`: serve watches and linearizable reads even while this member is a learner.
     pub learner_reads: bool,
     /// `--raft-read-timeout`: the time without data after which a peer's connection is closed.
     #[default(Duration::from_secs(5))]
@@ -83,7 +82,7 @@ pub struct Config {
     /// `--raft-write-timeout`: the time that a write to a peer's connection may take.
     #[default(Duration::from_secs(5))]
     pub raft_write_timeout: Duration,
-    /// `--bootstrap-timeout`: the time limit for asking other members at the first start of a cluster.
+    /// `--bootstrap-timeout`: the timeout of requests to other members at the first start of a cluster.
     #[serde(skip)]
     #[default(Duration::from_secs(1))]
     pub bootstrap_timeout: Duration,
@@ -111,7 +110,7 @@ pub struct Config {
     /// `--priority-prefix`: long requests for keys with this prefix are served first.
     #[default = "/registry/leases/"]
     pub priority_prefix: String,
-    /// `--compaction-sleep-interval`: the pause between two steps.
+    /// `--compaction-sleep-interval`: the pause between two steps of a compaction.
     #[serde(rename = "compaction-sleep-interval")]
     #[default(Duration::from_millis(10))]
     pub compaction_sleep: Duration,
@@ -141,8 +140,7 @@ pub struct Config {
     #[serde(rename = "warning-unary-request-duration")]
     #[default(Duration::from_millis(300))]
     pub warning_request: Duration,
-    /// The interval of checkpoints of long leases, and so the time that a lease may last longer than granted if leaders
-    /// change. etcd has no flag for it either.
+    /// The interval at which the remaining time of long leases is checkpointed. After a leader change, a lease can outlast its TTL by up to this time. There is no flag for it, as in etcd.
     #[serde(skip)]
     #[default(Config::CHECKPOINT_INTERVAL)]
     pub checkpoint_interval: Duration,
@@ -159,16 +157,16 @@ pub struct Config {
     /// If set, the member enables authentication before it accepts clients.
     #[serde(skip)]
     pub root_password: Option<crate::RootPassword>,
-    /// The advice of `status` for a container that has its data on no volume.
+    /// The warning of `cairn status` for a container whose data directory is not on a volume.
     #[serde(skip)]
     pub volume_warning: Option<String>,
-    /// The same for a member whose files are not where its settings say.
+    /// The warning of `cairn status` for a member whose files are not in the directory that its settings name.
     #[serde(skip)]
     pub directory_warning: Option<String>,
-    /// The ports of `--listen-peer-urls`, which tell a copy of a member from the original on the same machine.
+    /// The ports of `--listen-peer-urls`. They distinguish a member from a copy of it that runs on the same machine.
     #[serde(skip)]
     pub peer_ports: Vec<u16>,
-    /// `--client-cert-auth`: clients need a certificate, whose common name is a user's.
+    /// `--client-cert-auth`: clients need a certificate, and its common name is their user name.
     #[serde(skip)]
     pub client_cert_auth: bool,
     /// The TLS of the client port, if it requires certificates.
@@ -177,7 +175,7 @@ pub struct Config {
     /// The certificates for connections to other members.
     #[serde(skip)]
     pub peer_tls: tls::Client,
-    /// The TLS servers whose certificates matter, each with the kind of its port: `client` or `peer`.
+    /// The TLS servers whose certificates are monitored, each with the kind of its port: `client` or `peer`.
     #[serde(skip)]
     pub certificates: Vec<(&'static str, tls::Server)>,
     /// `--metrics extensive`.
@@ -189,7 +187,7 @@ pub struct Config {
     /// The destination of traces, with `--enable-distributed-tracing`.
     #[serde(skip)]
     pub traces: Option<Traces>,
-    /// `--backup-url` and the flags beside it.
+    /// `--backup-url` and the other `--backup-*` flags.
     #[serde(skip)]
     pub backup: Option<Backups>,
     /// `--access-log`.
@@ -201,19 +199,19 @@ pub struct Config {
     /// The feature gate `StopGRPCServiceOnDefrag`: the health service reports `NOT_SERVING` during a defragmentation.
     #[serde(skip)]
     pub not_serving_on_defrag: bool,
-    /// `--feature-gates`: all of them, for the metrics.
+    /// `--feature-gates`: all feature gates, enabled or not, for the metrics.
     #[serde(skip)]
     pub features: Vec<Feature>,
     /// All flags as `cairn settings` shows them.
     #[serde(skip)]
     pub flags: FlagValues,
-    /// Set only by `cairn dev`.
+    /// The switches with which `cairn dev` injects faults. None in any other process.
     #[serde(skip)]
     pub switches: Option<std::sync::Arc<crate::controls::Switches>>,
-    /// Set only by the simulator.
+    /// The simulated files and network. None outside the simulator.
     #[serde(skip)]
     pub simulation: Option<std::sync::Arc<dyn crate::Simulation>>,
-    /// The most threads that serve connections. Those after the second start when the load needs them.
+    /// The most threads that serve connections. Two start at once, and the others when the load needs them.
     #[serde(skip)]
     #[default(1)]
     pub shards: usize,
@@ -242,7 +240,7 @@ pub struct Traces {
     /// `--distributed-tracing-instance-id`; empty if there is none.
     #[serde(rename = "distributed-tracing-instance-id")]
     pub instance_id: String,
-    /// `--distributed-tracing-sampling-rate`: per million of the calls for which the client has not decided.
+    /// `--distributed-tracing-sampling-rate`: how many of a million RPCs are traced, if the client has made no sampling decision.
     #[serde(rename = "distributed-tracing-sampling-rate")]
     pub per_million: u32,
 }
@@ -256,14 +254,14 @@ pub struct Backups {
     pub keys: backup::Keys,
     /// `--backup-compression`.
     pub zstd: bool,
-    /// When they are written, and which are kept.
+    /// When backups are written, and which are kept.
     pub plan: backup::Plan,
-    /// `--backup-log-bytes`: how much of the log waits on disk for a store that does not answer.
+    /// `--backup-log-bytes`: the most bytes of the WAL that are kept for the backups while the bucket does not respond.
     pub log_bytes: u64,
 }
 
 impl Backups {
-    /// What a member without the flags for the key and the retention inherits from this one.
+    /// The settings of the key and the retention, which the cluster records so that a later leader without these flags inherits them.
     pub fn flags(&self) -> apply::backups::Flags {
         let retention = self.plan.retention.map(|retention| retention.to_string());
         apply::backups::Flags { key: self.keys.flag(), retention }
@@ -278,16 +276,16 @@ impl Backups {
 /// One of etcd's feature gates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Feature {
-    /// Its name.
+    /// The name of the feature gate.
     pub name: &'static str,
-    /// Its stage: `ALPHA`, `BETA`, or empty.
+    /// The stage of the feature gate: `ALPHA`, `BETA`, or empty.
     pub stage: &'static str,
-    /// True if it is enabled.
+    /// True if the feature gate is enabled.
     pub is_on: bool,
 }
 
 impl Config {
-    /// The seconds to which the TTL of a shorter lease is raised.
+    /// The shortest TTL of a lease, in seconds. A shorter TTL is raised to it.
     pub fn min_lease_ttl(&self) -> i64 {
         lease::Config::min_ttl_for(self.duties.election_ticks(), self.duties.heartbeat)
     }
@@ -303,9 +301,9 @@ impl Config {
         Self { data_dir, ..Self::default() }
     }
 
-    /// The settings without those that only a member may act on. A replica's quota must not raise an alarm in its cluster.
+    /// Removes the settings that a replica must not act on: repairs, backups and the quota. A replica's quota must not raise an alarm in its cluster.
     pub(crate) fn for_replica(self) -> Self {
-        let duties = DutySettings { auto_repair: false, ..self.duties };
+        let duties = ControllerSettings { auto_repair: false, ..self.duties };
         Self { duties, quota_bytes: -1, backup: None, ..self }
     }
 

@@ -1,4 +1,4 @@
-//! What `cairn dev` can do to a member from inside its process. No request reaches this code, and no flag enables it.
+//! The faults and other operations that `cairn dev` can inject into a member of its own process, so that developers can test their clients. No request reaches this code, and no flag enables it.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +27,7 @@ use crate::member::Member;
 pub struct Switches {
     /// The clock thread does not tick, as in a stopped process.
     pub is_paused: AtomicBool,
-    /// The member proposes nothing. While it shuts down it would delete the keys of lock waiters, which a crash leaves.
+    /// The member proposes nothing, in order to imitate a crash. An orderly shutdown would delete the keys of clients that wait for locks, whereas a crash leaves them.
     pub is_killed: AtomicBool,
     /// The database counts as full, so that the NOSPACE alarm does not clear itself.
     pub is_full: AtomicBool,
@@ -51,14 +51,14 @@ impl Renewer {
         self.leases.lock().insert(lease);
     }
 
-    /// An expired lease that the stream must report. If there is none, `waker` is woken when there is one.
+    /// Returns the next expired lease that the stream must report. If there is none, `waker` is woken when a lease expires.
     pub fn next_expired(&self, waker: &Waker) -> Option<i64> {
         self.waker.register(waker);
         self.expired.lock().pop()
     }
 }
 
-/// Adds a stream to a list, and drops the streams that have ended before the list grows.
+/// Adds a new stream to a list. Closed streams are removed whenever the list would have to grow.
 fn register<T: Default>(streams: &Mutex<Vec<Weak<T>>>) -> Arc<T> {
     let stream = Arc::default();
     let mut streams = streams.lock();
@@ -69,7 +69,7 @@ fn register<T: Default>(streams: &Mutex<Vec<Weak<T>>>) -> Arc<T> {
     stream
 }
 
-/// Ends one client's watch stream.
+/// The signal that closes one client's watch stream.
 #[derive(Debug, Default)]
 pub struct WatchCut {
     is_cut: AtomicBool,
@@ -77,7 +77,7 @@ pub struct WatchCut {
 }
 
 impl WatchCut {
-    /// Whether the stream must end. If not, `waker` is woken when it must.
+    /// Whether the stream must close. If not, `waker` is woken when it must.
     pub fn is_cut(&self, waker: &Waker) -> bool {
         self.waker.register(waker);
         self.is_cut.load(Ordering::Acquire)
@@ -106,7 +106,7 @@ impl Switches {
         }
     }
 
-    /// Ends all open watch streams, and returns their number. None of them takes another event.
+    /// Closes all open watch streams, and returns their number. None of them delivers another event.
     pub fn cut_watches(&self) -> usize {
         let watches = std::mem::take(&mut *self.watches.lock());
         let cut = |watch: Arc<WatchCut>| {
@@ -131,7 +131,7 @@ impl Controls {
         self.0.drive();
     }
 
-    /// Lets the member notice without an election timeout that its leader is unreachable, or that it leads without a quorum.
+    /// Makes the member notice at once that its leader is unreachable, or that it leads without a quorum. Normally that needs an election timeout.
     pub fn suspect_leader(&self) {
         let member = &self.0;
         match member.raft().leader() {
@@ -164,7 +164,7 @@ impl Controls {
             let Some(term) = lessor.primary_term() else { return Ok(None) };
             (term, lessor.advance(by, member.now()))
         };
-        // The revocations are proposed as always, only without waiting for the next tick.
+        // The normal tick proposes the revocations. It runs now, so that they need not wait for the clock thread.
         engine::tick(&**member, false);
         member.drive();
         for &id in &expired {
@@ -176,19 +176,18 @@ impl Controls {
                 lessor.primary_term() != Some(term) && lessor.contains(id)
             };
             if is_left {
-                // The next primary does not know that the lease has expired. A rejection means that it is gone after all.
+                // The leadership was lost, and the next leader does not know that the lease has expired, so it is revoked here. A rejection means that the lease is already gone.
                 let LeaseId(id) = id;
                 let _ = self.propose(LeaseRevokeRequest { id }).await?;
             }
         }
         engine::checkpoint_all_leases(&**member);
-        // This empty entry follows the checkpoints in the log.
+        // This empty entry follows the checkpoints in the log, so they are applied when it is.
         let _ = self.propose(LeaseCheckpointRequest::default()).await?;
         Ok(Some(expired.len()))
     }
 
-    /// The lease of a key, or 0 if the key has none. If the key does not exist, this is the lease of the oldest
-    /// leased key in the folder of that name, which belongs to the holder of a lock or an election.
+    /// The lease of a key, or 0 if the key has none. If the key does not exist, it is read as the name of a lock or an election. The result is then the holder's lease, which is that of the oldest leased key below `key/`.
     pub fn lease_of(&self, key: &str) -> Option<i64> {
         let store = self.0.store();
         if let Some((found, _)) = store.latest(key.as_bytes()) {

@@ -1,4 +1,4 @@
-//! The thread that flushes applied changes to redb. It also removes snapshots that were not sent.
+//! The thread that flushes applied changes from the write buffer to redb. It also removes the files of stale snapshots.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,14 +12,13 @@ use crate::snapshots::remove_incoming;
 /// The age at which applied changes are flushed.
 const MAX_AGE: Duration = Duration::from_secs(5);
 
-/// The size at which they are flushed earlier, unless the memory limit makes the write buffer small.
+/// The buffered bytes at which changes are flushed before [`MAX_AGE`]. A small write buffer lowers this threshold.
 pub(crate) const FLUSH_BYTES: usize = 8 << 20;
 
-/// The interval at which the age of what is buffered is checked. A full buffer wakes this thread.
+/// The interval at which the age of buffered changes is checked. A full buffer wakes the thread earlier.
 const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The size of a flush for a write buffer of this size. Two of them fit below the half at which writers wait. It differs by
-/// chance, so that the members of a quorum do not flush at the same entry.
+/// The buffered bytes that trigger a flush, for a write buffer of this size. Writers wait when the buffer is half full, and two flushes fit below that mark. The threshold is randomized, so that the members of a quorum do not flush at the same entry.
 pub(crate) fn flush_bytes(write_buffer: usize, random: u64) -> usize {
     let most = FLUSH_BYTES.min(write_buffer / 5);
     most - random as usize % (most / 4).max(1)
@@ -39,7 +38,7 @@ pub(crate) fn run(member: &Member, stop: &AtomicBool) -> Result<(), backend::Err
             let is_idle = member.backend().buffered_bytes() == 0;
             member.backend().wait_for_work(if is_idle { MAX_AGE } else { AGE_CHECK_INTERVAL });
         }
-        // It may have been set meanwhile.
+        // `stop` is read again, because it may have been set during the wait.
         let stopping = stop.load(Ordering::Acquire);
         for index in member.snapshots.remove_stale(member) {
             remove_incoming(member, index);

@@ -1,11 +1,11 @@
-//! The member as the host of its pipeline: connects it to peers and files, logs and counts.
+//! Implements the engine's [`Host`] for [`Member`]. It connects the pipeline to peers and files, and turns the pipeline's events into log lines and metrics.
 
 use std::time::{Duration, Instant};
 
 use api::raft_request::Op;
 use apply::snapshot::Installed;
 use apply::{Evidence, Failure, Machine, Rejection};
-use controllers::membership::doubtful_learners;
+use controllers::membership::undecided_learners;
 use engine::{AppliedEntry, Engine, Error, Host, Leadership, Synced};
 use raft::{Body, EntryKind, Message, NodeId, Raft, Recovery, Refusal, Snapshot};
 use wal::DiskFile;
@@ -29,7 +29,7 @@ impl Host for Member {
     }
 
     fn queue_messages(&self, mut messages: Vec<Message>, raft: &Raft) {
-        // Snapshots are sent with their files.
+        // A snapshot message is not queued with the others: it is sent together with its data, on a thread of its own.
         let is_snapshot = |message: &mut Message| matches!(message.body, Body::Snapshot(_));
         for message in messages.extract_if(.., is_snapshot) {
             transfer::send(self, message);
@@ -64,14 +64,14 @@ impl Host for Member {
         self.config().duties.max_learners > 0
     }
 
-    fn ask_etcd(&self, learner: u64, entry: raft::Index) -> Evidence {
-        let response = wait(doubtful_learners::ask(self, learner, entry)).flatten();
-        doubtful_learners::decide(self, learner, response)
+    fn query_etcd(&self, learner: u64, entry: raft::Index) -> Evidence {
+        let response = wait(undecided_learners::query(self, learner, entry)).flatten();
+        undecided_learners::decide(self, learner, response)
     }
 
     fn is_connected(&self, id: NodeId) -> bool {
         match self.replication.is_replica() {
-            // A former leader may still pass on what a replica has forwarded, unless its cluster has handed over.
+            // A replica has no connections to members. Any current member counts as connected, because even a former leader may still pass on a proposal that the replica has forwarded. After a handover, the old members are no longer listed.
             true => self.cluster().members.contains_key(&id.0),
             false => self.active_since(id.0).is_some(),
         }
@@ -99,17 +99,17 @@ impl Host for Member {
         let began = Instant::now();
         failpoints::hit("applyBeforeOpenSnapshot");
         let before = self.cluster();
-        // A replica's snapshot with data stands for a succession.
+        // On a replica, a snapshot with `data` carries no state. It describes a succession: a promoted replica has replaced the cluster.
         let installed = match apply::from_json(&snapshot.data).filter(|_| self.replication.is_replica()) {
             Some(succession) => machine.succeed(&succession)?,
             None => self.snapshots.install(machine, index, &self.compaction.progress)?,
         };
         self.replication.cluster_hash.forget();
         failpoints::hit("applyAfterOpenSnapshot");
-        // The leader may not have finished its last one.
+        // The snapshot may contain rows of a compaction that the leader had not finished.
         self.compaction.request();
-        self.moments().fall_behind();
-        self.moments().applied(index.0, installed.revision);
+        self.time_index().fall_behind();
+        self.time_index().applied(index.0, installed.revision);
         // The received file is no longer needed, and neither are earlier ones.
         remove_incoming(self, index);
         if !self.replication.is_replica() {
@@ -137,7 +137,7 @@ impl Host for Member {
         self.leadership.follow(before, now, self.now());
         if before.leader != now.leader {
             if now.leader != 0 {
-                self.recent.elections.note(self.now(), ());
+                self.recent.elections.record(self.now(), ());
                 self.vitals.has_leader(now.leader);
             }
             tracing::info!(
@@ -154,7 +154,7 @@ impl Host for Member {
     fn applied(&self, event: &AppliedEntry<'_>) {
         let AppliedEntry { entry, applied, took, before } = event;
         let metrics = self.metrics();
-        self.moments().applied(entry.index.0, self.store().current_revision());
+        self.time_index().applied(entry.index.0, self.store().current_revision());
         if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
             let success = matches!(&applied.outcome, Ok(_) | Err(Rejection::Compacted));
             metrics.applied(applied.op, success, *took);
@@ -163,7 +163,7 @@ impl Host for Member {
             }
         }
         self.authors.applied(&entry.data, applied);
-        // The other members apply the same entry.
+        // All members apply the same entry, so only the leader logs an expired lease.
         if let Some(log) = self.config().access_log.as_ref().filter(|_| self.raft().is_leader()) {
             log.expired(&entry.data, applied, *took);
         }
@@ -198,7 +198,7 @@ impl Host for Member {
 
     fn log_synced(&self, synced: &Synced) {
         self.leadership.placement.synced(synced.syncing);
-        self.recent.syncs.note(self.now(), synced.syncing);
+        self.recent.syncs.record(self.now(), synced.syncing);
         self.vitals.synced(synced.writing + synced.syncing);
         let metrics = self.metrics();
         metrics.wal_bytes.add(synced.bytes as i64);

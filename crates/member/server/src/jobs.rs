@@ -1,12 +1,10 @@
-//! The background jobs of a member: whether one fits, how often each has run, and why one is skipped.
+//! The background jobs of a member: checks whether there is enough memory and disk space for a job, counts its runs, and records why it is skipped.
 //!
 //! [`crate::background`] has their threads, and `docs/reference/background.md` the bounds that operators plan with.
 //!
 //! # Bounds
 //!
-//! These are calculated from the sizes of the buffers. A *batch* is 1/80 of the memory limit, and at most 8 MiB. A *cache* is 1/32 of
-//! the limit, and at most 32 MiB. While a job reads the database, the file can grow by what clients write *meanwhile*, because the
-//! space that the job still reads cannot be reused.
+//! The bounds are calculated from the sizes of the buffers. A *batch* is 1/80 of the memory limit, and at most 8 MiB. A *cache* is 1/32 of the limit, and at most 32 MiB. While a job reads the database, the file can grow by what clients write *meanwhile*, because the space that the job still reads cannot be reused.
 //!
 //! | job | memory | space in the data directory | data per sync at full speed |
 //! |---|---|---|---|
@@ -38,7 +36,7 @@ use parking_lot::Mutex;
 
 use crate::member::Member;
 
-/// The disk space that a job leaves for the WAL and the database: a write that finds none ends the member.
+/// The disk space that a job must leave free for the WAL and the database, because a write to a full disk stops the member.
 pub(crate) const DISK_RESERVE: u64 = 128 << 20;
 
 /// The delay before a job that has failed is repeated, while the disk seems too small for it.
@@ -76,9 +74,9 @@ const NAMES: [&str; Job::Pruning as usize + 1] =
 pub struct JobStatus {
     /// The runs that were completed since the member started.
     pub runs: u64,
-    /// Why the job is due and does not run.
+    /// Why the job is being skipped although it is due.
     pub skipped: Option<String>,
-    /// When it last began on a disk that seemed too small, unless it was completed since.
+    /// When the job last began on a disk that seemed too small. A completed run clears it.
     tried: Option<Duration>,
 }
 
@@ -102,7 +100,7 @@ impl Jobs {
         }
     }
 
-    /// Ends the report of [`Jobs::skip`].
+    /// Clears the reason that [`Jobs::skip`] has recorded.
     pub(crate) fn not_due(&self, job: Job) {
         self.0.lock()[job as usize].skipped = None;
     }
@@ -111,7 +109,9 @@ impl Jobs {
     fn may_try(&self, job: Job, now: Duration) -> bool {
         let tried = &mut self.0.lock()[job as usize].tried;
         let may = tried.is_none_or(|tried| now >= tried + SHORT_DISK_BACKOFF);
-        *tried = may.then_some(now).or(*tried);
+        if may {
+            *tried = Some(now);
+        }
         may
     }
 
@@ -125,7 +125,7 @@ impl Jobs {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Needs {
     pub(crate) memory: usize,
-    /// In the data directory, without [`DISK_RESERVE`].
+    /// The space in the data directory, not counting [`DISK_RESERVE`].
     pub(crate) disk: u64,
 }
 
@@ -134,8 +134,7 @@ pub(crate) fn check_room(member: &Member, needs: Needs) -> Result<(), String> {
     needs.check(member.memory().spare(), crate::disk_free(member))
 }
 
-/// As [`check_room`], before a job that watches the free space itself. Its disk space is an estimate, which only delays a retry.
-/// Without compression the estimate holds, and an attempt would only fill a disk that other programs may share.
+/// Like [`check_room`], for a job that monitors the free space itself while it runs. On a file system that compresses, the job may need less than its estimate, so it is attempted anyway, at most once per [`SHORT_DISK_BACKOFF`]. On other file systems the estimate holds, and an attempt would only fill a disk that other programs may share.
 pub(crate) fn check_start(member: &Member, job: Job, needs: Needs) -> Result<(), String> {
     check_room(member, needs).or_else(|reason| {
         let may_fit = platform::may_compress(&member.config().data_dir)
@@ -145,7 +144,7 @@ pub(crate) fn check_start(member: &Member, job: Job, needs: Needs) -> Result<(),
 }
 
 impl Needs {
-    /// What is not known counts as enough.
+    /// Compares the needs with the spare `memory` and the free `disk` space. An unknown amount counts as enough.
     fn check(self, memory: Option<usize>, disk: Option<u64>) -> Result<(), String> {
         if let Some(spare) = memory.filter(|spare| *spare < self.memory) {
             return Err(format!(

@@ -1,6 +1,6 @@
-//! `--join`: the connections of a machine without data, which [`controllers::joining`] needs to find or bootstrap its cluster.
+//! `--join`: the network side of [`controllers::joining`], by which a machine without data finds or bootstraps its cluster. Such a machine is an *applicant*.
 //!
-//! The member does not serve yet, so the other machines get an answer from here, on the port for peers.
+//! No member runs on the machine yet, so this module responds on the peer port to the probes of the other machines.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
@@ -12,9 +12,9 @@ use controllers::membership::ids::cluster_id;
 use tls::Listener;
 use tokio::sync::watch;
 
-use crate::bootstrap::first_start::founders;
+use crate::bootstrap::first_start::initial_members;
 use crate::config::ClusterState;
-use crate::duty_host::PeerClient;
+use crate::controller_host::PeerClient;
 
 /// How often a waiting machine checks whether it sees backups.
 const BACKUPS_INTERVAL: Duration = Duration::from_secs(5);
@@ -24,17 +24,17 @@ const BACKUPS_INTERVAL: Duration = Duration::from_secs(5);
 pub struct JoinConfig {
     /// The member's name.
     pub name: String,
-    /// Peer URLs of members, the founders' first.
+    /// The peer URLs from `--join`. Those of the initial members come first.
     pub addresses: Vec<String>,
     /// See [`Applicant::guessed`].
     pub guessed: Vec<String>,
-    /// How many of them bootstrap the cluster.
-    pub founders: usize,
+    /// How many of the `addresses` belong to initial members, which bootstrap the cluster.
+    pub initial_member_count: usize,
     /// `--initial-cluster-token`.
     pub token: String,
     /// The backups, with `--restore-if-empty`.
     pub restores_from: Option<backup::Store>,
-    /// Where other members reach this one, if it is at none of the addresses.
+    /// The URLs at which other members reach this one, if it is not among the `addresses`.
     pub peer_urls: Vec<String>,
     /// How to connect to other members.
     pub tls: tls::Client,
@@ -42,7 +42,7 @@ pub struct JoinConfig {
     pub secret: peer::Secret,
 }
 
-/// What `--initial-cluster` and `--initial-cluster-state` would say.
+/// The values that `--join` has found in place of `--initial-cluster` and `--initial-cluster-state`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialCluster {
     /// Whether the machine bootstraps the cluster or joins it.
@@ -59,16 +59,15 @@ pub enum Joined {
     Moved(Vec<String>),
 }
 
-/// Waits until this machine can bootstrap a cluster or has joined one, for as long as that takes. Meanwhile it answers the
-/// other machines on `listeners`.
+/// Waits, without a timeout, until this machine can bootstrap a cluster or has joined one. Responds to the other machines on `listeners` meanwhile.
 ///
 /// # Errors
-/// Two founders have the same address, or there is no random number.
+/// Two initial members have the same address, or the system's random number generator has failed.
 pub async fn find_cluster(config: &JoinConfig, listeners: Vec<Listener>) -> Result<Joined, String> {
-    let bootstrapping = &config.addresses[..config.founders];
+    let bootstrapping = &config.addresses[..config.initial_member_count];
     let by_address = bootstrapping.iter().map(|url| (url.clone(), vec![url.clone()])).collect();
-    let ids: Vec<u64> = founders(&by_address, &config.token)?.into_keys().collect();
-    let applicant = answer_probes(config, listeners)?;
+    let ids: Vec<u64> = initial_members(&by_address, &config.token)?.into_keys().collect();
+    let applicant = respond_to_probes(config, listeners)?;
     let peers = PeerClient::new(&config.tls, &config.secret);
     let found =
         controllers::joining::find_cluster(&applicant, cluster_id(&ids), &config.peer_urls, &peers).await;
@@ -85,26 +84,26 @@ pub async fn find_cluster(config: &JoinConfig, listeners: Vec<Listener>) -> Resu
     }))
 }
 
-/// Responds on `listeners` as a machine without data, until the caller's runtime ends.
+/// Responds to probes on `listeners` as a machine without data, until the caller's runtime shuts down.
 ///
 /// # Errors
-/// There is no random number.
-pub fn answer_probes(config: &JoinConfig, listeners: Vec<Listener>) -> Result<Applicant, String> {
+/// The system's random number generator has failed.
+pub fn respond_to_probes(config: &JoinConfig, listeners: Vec<Listener>) -> Result<Applicant, String> {
     let applicant = Applicant {
         process: getrandom::u64()
             .map_err(|error| format!("cannot get a random number from the operating system: {error}"))?,
         name: config.name.clone(),
         addresses: config.addresses.clone(),
         guessed: config.guessed.clone(),
-        founders: config.founders,
+        founders: config.initial_member_count,
         token: config.token.clone(),
         restore_if_empty: config.restores_from.is_some(),
         objection: config.restores_from.as_ref().map(|_| "has not read the backups yet".to_owned()),
     };
-    let (update, answer) = watch::channel(applicant.clone());
+    let (update, current) = watch::channel(applicant.clone());
     for listener in listeners {
-        let answer = answer.clone();
-        tokio::spawn(peer::answer_all(listener, move || apply::to_json(&*answer.borrow())));
+        let current = current.clone();
+        tokio::spawn(peer::respond_to_all(listener, move || apply::to_json(&*current.borrow())));
     }
     if let Some(store) = config.restores_from.clone().filter(|_| config.addresses.len() > 1) {
         tokio::spawn(watch_backups(store, update));
@@ -112,13 +111,13 @@ pub fn answer_probes(config: &JoinConfig, listeners: Vec<Listener>) -> Result<Ap
     Ok(applicant)
 }
 
-/// Keeps [`Applicant::objection`] current. A store that hangs delays nothing else.
+/// Keeps [`Applicant::objection`] current: a machine that sees backups objects to the start of an empty cluster. The backups are read on another thread, so that a bucket that hangs delays nothing else.
 async fn watch_backups(store: backup::Store, applicant: watch::Sender<Applicant>) {
     loop {
         let store = store.clone();
         let objection = match backup::on_thread(async move || store.has_backups().await).await {
             Ok(has_backups) => has_backups.then_some("sees backups"),
-            // Anyone can read the response, so it omits the error.
+            // The response to a probe is not authenticated, so it omits the details of the error.
             Err(_) => Some("cannot read the backups"),
         };
         applicant.send_modify(|applicant| applicant.objection = objection.map(str::to_owned));
@@ -126,7 +125,7 @@ async fn watch_backups(store: backup::Store, applicant: watch::Sender<Applicant>
     }
 }
 
-/// The members as `--initial-cluster` would name them. Some have no name yet.
+/// Converts a member list to the form of `--initial-cluster`. The other members get their IDs appended to their names, because a member that has never started has no name.
 pub(crate) fn by_name(own: &str, peer_urls: &[String], members: &[Other]) -> BTreeMap<String, Vec<String>> {
     let name = |member: &Other| match member.peer_urls == peer_urls {
         true => own.to_owned(),
@@ -135,7 +134,7 @@ pub(crate) fn by_name(own: &str, peer_urls: &[String], members: &[Other]) -> BTr
     members.iter().map(|member| (name(member), member.peer_urls.clone())).collect()
 }
 
-/// Finds out why nothing accepts connections at an address, as far as this machine can.
+/// Finds out why a connection to `url` fails, as far as this machine can determine that.
 pub(crate) async fn diagnose(url: &str) -> Probe {
     let Some((host, port)) = host_and_port(url) else { return Probe::Unreachable };
     match dns::lookup(host, port).await {
@@ -153,7 +152,7 @@ pub(crate) async fn diagnose(url: &str) -> Probe {
     }
 }
 
-/// Of a peer URL over TCP, which always has a port.
+/// Splits an `http` or `https` peer URL, which always has a port. Returns None for a Unix socket.
 fn host_and_port(url: &str) -> Option<(&str, u16)> {
     let (_, rest) = url.split_once("://").filter(|(scheme, _)| scheme.starts_with("http"))?;
     let (host, port) = rest.split('/').next()?.rsplit_once(':')?;

@@ -1,7 +1,22 @@
 //! A running member: its threads, timers and files, from start to stop.
 //!
-//! [`engine`] has the steps of a request through a member. This crate has the threads that run these steps, and everything
-//! around them. The protocols of clients are in `grpc` and `web`.
+//! [`engine`] is the *pipeline*: the steps that a request passes inside a member. This crate has the threads that run these steps, and everything around them. The client protocols are in `grpc` and `web`.
+//!
+//! # Terms
+//!
+//! - A *host* gives a generic crate (`engine`, `service`, `controllers` or `replica`) its clock, threads, files and sockets. [`Member`] is the host of all four.
+//! - A *controller* is a task that does a member's work besides serving clients and running Raft, such as compaction or repair. The settings of the controllers are in the field `duties` of [`Config`].
+//! - A *shard* is a single-threaded runtime that serves some of the client connections. It must not block.
+//! - A *read round* is one ReadIndex request to Raft, which all linearizable reads that wait for it share.
+//! - A *replica* copies the committed entries of a cluster and serves clients, but is not a member. It runs as a [`Member`] without Raft. Its *source* is the member or replica that it copies from. A *standby* is a replica that is kept in order to be *promoted* to the first member of a new cluster.
+//! - A promotion is a *handover* if the old cluster takes part and stops its writes first, and a *failover* if the old cluster is unreachable. A *fence* is the state in which a cluster refuses writes because of a promotion.
+//! - An *incarnation* is a random number that changes with each promotion or forced start, while the cluster ID stays. A cluster's *lineage* records these changes.
+//! - The *initial members* created the cluster. A *forced start* is a start with `--force-new-cluster`. A *conversion* rewrites etcd's data directory in Cairn's format. A *repair* replaces a member's corrupt data with a copy from the other members.
+//! - Backups consist of *full backups* and *increments*. A *timeline* is one branch of a cluster's backups, a *route* is a full backup with the increments that lead to some revision, and a *drill* is a test restore.
+//! - The *time index* maps times to revisions. *Kept history* is history that clients have compacted, but that `--keep-history` retains.
+//! - A *problem* is a named condition that `cairn status` reports, with the operator's next step.
+//!
+//! # Modules
 //!
 //! | to find | look in |
 //! |---|---|
@@ -9,20 +24,21 @@
 //! | the start and the end of a member, and its threads | `run`, `clock_thread`, `flush_thread` |
 //! | the state that threads and services share | `member` |
 //! | the member as the host of `service`: proposals, reads and watches | `requests`, `shard`, `watching` |
-//! | what the pipeline and the [`controllers`] need from their surroundings | `host`, `duty_host` |
+//! | what the pipeline and the [`controllers`] need from their surroundings | `host`, `controller_host` |
 //! | the data directory, new clusters, and the first start of a member | `bootstrap` |
 //! | machines that form a cluster by themselves, with `--join` | `joining` |
-//! | what members ask each other over HTTP: paths, answers and requests | `calls` |
+//! | the HTTP requests between members, with both their client and their server side | `calls` |
 //! | connections to peers | `membership` |
 //! | snapshots for other members, and for `snapshot save` | `snapshots` |
 //! | continuous backups | `backups` |
 //! | the compactor, defragmentation and free space | `compaction` |
 //! | the files of a repair | `repair` |
 //! | replicas, their sources, and promotion | `replicas` |
+//! | the search for newer writes before a forced start or a promotion | `survivors` |
 //! | password hashing, the log of user changes | `access` |
 //! | who did what to which keys | `access_log`, `authors` |
 //! | metrics | `metrics` |
-//! | when revisions were written, also before the start | `moments` |
+//! | when revisions were written, also before the start | `revision_times` |
 //! | the log of slow requests, and the measurements that explain them | `slow`, `vitals` |
 //! | who is connected, and with which watches and certificates | `clients` |
 //! | what `cairn dev` does to a member | `controls` |
@@ -30,8 +46,7 @@
 //!
 //! # Locks
 //!
-//! The pipeline has its own locks, whose order [`engine`] documents. It calls `host` while it holds the one of raft or of
-//! the apply worker. So a thread that holds one of these locks must not run raft:
+//! The pipeline has its own locks, whose order [`engine`] documents. The pipeline calls `host` while it holds the lock of Raft or of the apply worker. So a thread that holds one of the following locks must not run Raft:
 //!
 //! | lock | held during |
 //! |---|---|
@@ -40,7 +55,7 @@
 //! | `controllers::leadership`: elected, heartbeats | reading or changing a time |
 //! | `member`: leaving | reading or changing the list |
 //!
-//! Under all but the first no other lock is taken.
+//! Only the first of these locks allows another lock to be taken under it.
 
 mod access;
 mod access_log;
@@ -55,7 +70,7 @@ mod clock_thread;
 mod compaction;
 mod config;
 pub mod controls;
-mod duty_host;
+mod controller_host;
 mod flush_thread;
 mod host;
 mod jobs;
@@ -64,7 +79,7 @@ mod member;
 mod membership;
 mod memory;
 mod metrics;
-mod moments;
+mod revision_times;
 mod panics;
 mod recent;
 mod repair;
@@ -86,8 +101,8 @@ mod waits;
 mod watching;
 
 pub use crate::backups::empty_machine::EmptyMachine;
-pub use crate::joining::{InitialCluster, JoinConfig, Joined, answer_probes, find_cluster};
-pub use crate::moments::revision_at;
+pub use crate::joining::{InitialCluster, JoinConfig, Joined, respond_to_probes, find_cluster};
+pub use crate::revision_times::revision_at;
 pub use access::root::{PasswordSetup, RootPassword, is_port_unprotected, password_advice};
 pub use access_log::{AccessCounts, AccessEntry, AccessLevel, AccessLog, EXPIRED};
 pub use authors::{Authors, LeaseEnd, Writer};
@@ -95,7 +110,7 @@ pub use backend::Closing;
 pub use background::{report, run as run_in_background};
 pub use backups::problems::backup_problems;
 pub use backups::scheduled::{BackupHealth, ScheduledBackups, back_up_now, backup_health};
-pub use bootstrap::first_start::founders;
+pub use bootstrap::first_start::initial_members;
 pub use bootstrap::supervisors::supervisor_warning;
 pub use bootstrap::{Opened, StartError, open};
 pub use calls::authors::AuthorQuery;
@@ -109,17 +124,17 @@ pub use compaction::free_space::{disk_free, disks_free};
 pub use compaction::kept_history::kept_history;
 pub use config::{Backups, ClusterState, Compression, Config, Feature, FlagValues, Traces};
 pub use controllers::backups::LAST_UPLOAD;
-pub use controllers::calls::versions::respond as answer_version;
+pub use controllers::calls::versions::respond as respond_with_version;
 pub use controllers::membership::ChangeError;
 pub use controllers::membership::downgrade::DowngradeError;
 pub use controllers::membership::ids::{cluster_id, member_id};
 pub use controllers::repair::damage_advice;
-pub use controllers::start::{Answer, Step};
-pub use controllers::{AutoCompaction, DutySettings};
+pub use controllers::start::{StepResult, Step};
+pub use controllers::{AutoCompaction, ControllerSettings};
 pub use engine::{Error, MAX_SHARDS, RaftStatus};
 pub use jobs::{Job, JobStatus, Jobs};
 pub use member::{Member, REQUEST_OVERHEAD};
-pub use membership::voting::voting_obstacle;
+pub use membership::voting::withheld_vote_reason;
 pub use memory::{Memory, anonymous_bytes};
 pub use metrics::histogram::Times;
 pub use metrics::scrape::scrape;
@@ -131,7 +146,7 @@ pub use replicas::checks::standby_advice;
 pub use replicas::promotion::{PromotionChoices, PromotionError, promote};
 pub use replicas::standby;
 pub use replicas::{
-    Replication, is_superseded, ports_closing, replica_obstacle, replicas, requests_abandoned,
+    Replication, is_superseded, ports_closing, replica_lag_reason, replicas, requests_abandoned,
 };
 pub use run::{Server, Serving, ThreadFailure};
 pub use service::AuthToken;
@@ -145,5 +160,5 @@ pub use vitals::{measure_vitals, peer_names};
 pub use waits::waits;
 pub use watching::WatchStream;
 
-/// The version of the cluster that this member would found.
+/// The cluster version of a new cluster that this member creates.
 pub const CLUSTER_VERSION: &str = "3.7.0";

@@ -18,7 +18,7 @@ use mvcc::Store;
 use parking_lot::Mutex;
 use peer::Peers;
 use peer::client::Credentials;
-use time_index::Moments;
+use time_index::TimeIndex;
 
 use crate::access::auth_log::AuthLog;
 use crate::access::passwords::Passwords;
@@ -29,7 +29,7 @@ use crate::config::Config;
 use crate::jobs::Jobs;
 use crate::memory::Memory;
 use crate::metrics::Metrics;
-use crate::moments::MomentsFile;
+use crate::revision_times::TimeIndexFile;
 use crate::panics::Panics;
 use crate::replicas::Replication;
 
@@ -39,21 +39,21 @@ pub const REQUEST_OVERHEAD: usize = 512 * 1024;
 /// A running member: its pipeline and its services.
 pub struct Member {
     config: Config,
-    /// For threads that run longer than a call.
+    /// A reference to the member itself, for threads that outlive the call that starts them.
     this: Weak<Member>,
     pub(crate) started: Instant,
     engine: Engine,
     pub(crate) snapshots: Snapshots,
     /// The authors of the writes that this member served.
     pub authors: crate::Authors,
-    /// Which revision was current when.
-    moments: Moments,
-    /// Where that is kept for the next start.
-    pub(crate) moments_file: Mutex<Option<MomentsFile>>,
+    /// The time index: which revision was current at which time.
+    time_index: TimeIndex,
+    /// The file in which the time index is saved for the next start.
+    pub(crate) time_index_file: Mutex<Option<TimeIndexFile>>,
     pub(crate) identity: SharedIdentity,
     /// The state of the scheduled backups. Only the leader writes them.
     pub scheduled_backups: ScheduledBackups,
-    /// Set before raft runs.
+    /// The connections to other members. They are set before Raft runs.
     peers: OnceLock<Peers>,
     pub(crate) joins: Joins,
     /// What this member knows about leaders, and about its own fitness to lead.
@@ -75,7 +75,7 @@ pub struct Member {
     pub(crate) service: service::Service,
     pub(crate) phases: Phases,
     pub(crate) panics: Panics,
-    /// Its last WAL syncs and leader changes.
+    /// The member's latest WAL syncs and leader changes.
     pub recent: crate::Recent,
     pub(crate) vitals: crate::vitals::Vitals,
     /// The open connections of clients.
@@ -102,8 +102,8 @@ impl Member {
             engine,
             snapshots: Snapshots::default(),
             authors: crate::Authors::default(),
-            moments: Moments::default(),
-            moments_file: Mutex::default(),
+            time_index: TimeIndex::default(),
+            time_index_file: Mutex::default(),
             identity,
             scheduled_backups: ScheduledBackups::default(),
             peers: OnceLock::new(),
@@ -129,7 +129,7 @@ impl Member {
         }
     }
 
-    /// This member, for a thread that runs longer than this call; none if the process is about to end.
+    /// A shared reference to this member, for a thread that outlives the call. Returns None if the process is about to exit.
     pub(crate) fn this(&self) -> Option<Arc<Member>> {
         self.this.upgrade()
     }
@@ -164,7 +164,7 @@ impl Member {
         &self.memory
     }
 
-    /// What this member shows to others whom it asks for what strangers are not told.
+    /// The certificate and the cluster secret with which this member authenticates its requests to peers.
     pub(crate) fn credentials(&self) -> Credentials<'_> {
         Credentials {
             tls: &self.config.peer_tls,
@@ -188,7 +188,7 @@ impl Member {
         &self.shared().auth
     }
 
-    /// Whether this process serves keys.
+    /// The switch that refuses requests for keys while this process must not serve them.
     pub fn gate(&self) -> &service::gate::KeyGate {
         &self.service.gate
     }
@@ -207,7 +207,7 @@ impl Member {
         &self.shared().store
     }
 
-    /// Leases. Held for single operations only; the applying thread needs it too.
+    /// The leases. Hold the lock only for single operations, because the apply thread needs it too.
     pub fn lessor(&self) -> &Mutex<Lessor> {
         &self.shared().lessor
     }
@@ -242,7 +242,7 @@ impl Member {
         &self.metrics
     }
 
-    /// The lease clock: time since the member started, by the monotonic clock.
+    /// The monotonic time since the member started. Leases use this clock too.
     pub fn now(&self) -> Duration {
         self.started.elapsed()
     }
@@ -261,9 +261,9 @@ impl Member {
         engine::drive(self);
     }
 
-    /// Which revision was current when, as far as this member knows.
-    pub fn moments(&self) -> &Moments {
-        &self.moments
+    /// The time index: which revision was current at which time, as far as this member knows.
+    pub fn time_index(&self) -> &TimeIndex {
+        &self.time_index
     }
 
     /// The connections to other members.
@@ -281,7 +281,7 @@ impl Member {
         self.peers().active_since(id)
     }
 
-    /// Raft's state. It takes some time, and must not be called on a thread that runs raft.
+    /// Raft's full status. The call waits for Raft's lock, so a thread that is running Raft must not make it.
     pub fn raft_status(&self) -> raft::Status {
         engine::status(self)
     }
@@ -319,10 +319,9 @@ impl Member {
         self.phases.stopping.wait().await;
     }
 
-    /// Waits until the client ports may open: there is a leader, and this member has all that an earlier process has
-    /// acknowledged. Without a leader this ends after a while, for operators. Clients wait for [`Member::takes_clients`].
+    /// Waits until the client ports may open: there is a leader, and this member has applied every write that was acknowledged before its restart. Without a leader the wait times out, so that operators can inspect the member. Ordinary clients also wait for [`Member::takes_clients`].
     ///
-    /// A learner that expects its vote waits for it, since its refusals would end the watches of clients for good.
+    /// A learner that expects its automatic promotion also waits for that. As a learner it would refuse watches, and clients do not retry after that refusal.
     pub async fn ready(&self) {
         self.can_serve().await;
         if let Some(password) = &self.config.root_password {
@@ -354,7 +353,7 @@ impl Member {
                 tokio::time::sleep(self.config.duties.heartbeat).await;
             }
         };
-        // The leader may have other flags.
+        // The wait is bounded, because a leader with other flags may never promote this learner.
         let _ = tokio::time::timeout(2 * limit, votes).await;
     }
 
@@ -376,7 +375,7 @@ impl Member {
         self.phases.removed.wait().await;
     }
 
-    /// The header of an answer; `revision` 0 means the current one.
+    /// The header of a response. A `revision` of 0 means the current revision.
     pub fn header(&self, revision: i64) -> ResponseHeader {
         service::header(self, revision)
     }

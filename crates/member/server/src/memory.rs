@@ -1,4 +1,4 @@
-//! The memory limit of a member, and its budget for the work in flight (crate `admission`).
+//! The memory limit of a member, and the budget from which requests and responses in flight reserve their memory. The crate `admission` implements the budget, and this module feeds it with measurements of the process.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,20 +11,20 @@ use crate::config::Config;
 /// The interval at which the limit of the cgroup, and the budget's refusals, are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The time between two measurements of the process's memory: while much is reserved or requests wait, and while memory is short.
+/// The time between two measurements of the process's memory while much is reserved or requests wait. `SHORT_INTERVAL` applies while memory is short but the budget is idle.
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 const SHORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// With this much headroom, measurements are ten times as far apart.
 const AMPLE_HEADROOM: usize = 1 << 30;
 
-/// For how many intervals a refused client is shown to operators: ten minutes.
+/// For how many [`CHECK_INTERVAL`]s a refused client is shown to operators: ten minutes.
 const REFUSALS_KEPT: u32 = 60;
 
 /// The memory limit and the budget.
 pub struct Memory {
     setting: MemoryLimit,
-    /// In bytes; 0 without a limit.
+    /// The current limit in bytes, or 0 without a limit.
     limit: AtomicUsize,
     budget: Budget,
 }
@@ -33,25 +33,25 @@ fn read(path: &Path) -> Option<String> {
     std::fs::read_to_string(path).ok()
 }
 
-/// The division of the limit as it is now.
+/// Divides the current memory limit among the caches, buffers and queues.
 pub(crate) fn shares(config: &Config) -> Shares {
     Shares::of(config.memory_limit.bytes(read))
 }
 
-/// Raft's limits within the share of the log.
+/// Lowers Raft's limits to fit the log's share of the memory limit.
 pub(crate) fn raft_limits(config: &Config, limits: raft::Limits) -> raft::Limits {
     let log = shares(config).log;
     raft::Limits {
-        // A slow follower gets copies from the WAL, and there may be two.
+        // The entries for a slow follower are copies from the WAL, and two followers may be slow at once.
         window_bytes: limits.window_bytes.min(log / 2),
         catch_up_bytes: limits.catch_up_bytes.min(log),
-        // These are the requests in flight of all members, which have reserved them. Only abandoned ones add to that.
+        // Uncommitted entries are requests in flight, for which the members have already reserved memory. Only abandoned requests occupy more, so this limit can be generous.
         uncommitted_bytes: limits.uncommitted_bytes.min(4 * log),
         ..limits
     }
 }
 
-/// The engine's limits within the shares.
+/// Lowers the engine's limits to fit their shares of the memory limit.
 pub(crate) fn engine_settings(config: &Config) -> engine::Settings {
     let (shares, most) = (shares(config), engine::Settings::default());
     engine::Settings {
@@ -123,7 +123,7 @@ impl Memory {
         clock::race(self.follow_limit(clock), self.follow_use(clock)).await;
     }
 
-    /// Measures the process for the budget.
+    /// Keeps measuring the memory of the process, and reports it to the budget.
     async fn follow_use(&self, clock: &impl clock::Clock) {
         loop {
             let used = anonymous_bytes();

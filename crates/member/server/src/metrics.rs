@@ -1,11 +1,8 @@
 //! The member's metrics, with etcd's names, so that dashboards and alerts work unchanged.
 //!
-//! Counters and histograms are updated where something happens. Gauges that repeat a number from elsewhere are read at
-//! scrape time, so nothing has to keep them up to date.
+//! Counters and histograms are updated where the event happens. Gauges that mirror a number from elsewhere are read at scrape time (`scrape`), so nothing has to keep them up to date.
 //!
-//! What every request moves has a prepared handle, and times go to `histogram`, whose observation is two additions. Metrics of
-//! what only etcd has stay at zero (`unused`). A request is timed once for metrics and log; only a slow one is described
-//! ([`crate::slow`]), with sizes in place of values.
+//! The metrics that every request updates are fields of [`Metrics`], so no name is looked up. Their durations go to a [`Times`], which is cheaper than the library's histogram. Metrics of features that only etcd has stay at zero (`unused`). A request is timed once, for both the metrics and the log. Only a slow request is logged ([`crate::slow`]), with the sizes of its values instead of the values.
 
 pub(crate) mod histogram;
 pub(crate) mod op_counters;
@@ -27,13 +24,13 @@ use prometheus::{
 use crate::metrics::histogram::{Shape, Times, histogram};
 use crate::metrics::scrape_counters::Scrapes;
 
-/// Clients choose features by it.
+/// The etcd version that the member reports. Clients choose their features by it.
 pub use api::ETCD_VERSION;
 
 /// The bytes that count as one commit to the backend.
 const COMMIT_BYTES: usize = 1 << 20;
 
-/// The type of a metric by the method of [`Maker`] that makes it.
+/// Maps the method of [`Registrar`] that creates a metric to the metric's type.
 macro_rules! kind {
     (counter) => {
         IntCounter
@@ -58,7 +55,7 @@ macro_rules! kind {
     };
 }
 
-/// Each row has a field of [`Metrics`], and its name and help text for Prometheus, which also documents the field.
+/// Defines [`Metrics`] from a table. Each row has a field, and the metric's name and help text for Prometheus. The help text also documents the field.
 macro_rules! metrics {
     ($($field:ident = $make:ident($name:literal, $help:literal $(, $shape:expr)*);)*) => {
         /// The metrics that are updated as things happen.
@@ -72,7 +69,7 @@ macro_rules! metrics {
             pub(crate) fn new() -> Self {
                 let registry = Registry::new();
                 unused::register(&registry);
-                let make = Maker(&registry);
+                let make = Registrar(&registry);
                 Self {
                     $($field: make.$make($name, $help $(, $shape)*),)*
                     scrapes: Scrapes::new(&registry),
@@ -83,19 +80,18 @@ macro_rules! metrics {
     };
 }
 
-// The numbers are the first bound of a histogram, and how many there are; each is twice the one before. Those of `times` are in
-// microseconds.
+// The two numbers of a histogram are its first bucket bound and the count of bounds. Each bound is twice the one before. For `times` and `times_by`, the first bound is in microseconds.
 metrics! {
     // The log and the store.
     wal_fsync = histogram("etcd_disk_wal_fsync_duration_seconds",
         "Duration of WAL syncs.", 0.001, 14);
     wal_write = histogram("etcd_disk_wal_write_duration_seconds",
         "Time to encode a group of records for the write-ahead log.", 0.001, 14);
-    // A gauge, as etcd's.
+    // This is a gauge despite its name, as in etcd.
     wal_bytes = gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the WAL.");
     scrub_finished = gauge("cairn_scrub_last_success_timestamp_seconds",
         "Unix time at which a scrub last found no damage in the database and the WAL; 0 before the first.");
-    // See [`Metrics::committed`]. A commit to redb has no phases, as bbolt's has, so both are the same.
+    // See [`Metrics::committed`]. Unlike a bbolt commit, a redb commit has no phases, so the next two metrics are equal.
     backend_commit = histogram("etcd_disk_backend_commit_duration_seconds",
         "Duration of commits of applied changes to the database.", 0.001, 14);
     commit_write = histogram("etcd_debugging_disk_backend_commit_write_duration_seconds",
@@ -122,7 +118,7 @@ metrics! {
         "Total duration of compactions.", 100.0, 14);
     compaction_step = histogram("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
         "Duration of one batch of a compaction.", 1.0, 13);
-    // The same, under etcd's name for the index alone: here both are one step.
+    // etcd times the compaction of its index separately. Cairn compacts both in one step, so this repeats the metric above.
     index_step = histogram("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",
         "Duration of one batch of a compaction.", 0.5, 14);
     compaction_last = gauge("etcd_debugging_mvcc_db_compaction_last",
@@ -141,13 +137,12 @@ metrics! {
     puts = counter("etcd_mvcc_put_total", "Puts seen by this member.");
     deletes = counter("etcd_mvcc_delete_total", "Deletes seen by this member.");
     ranges = counter("etcd_mvcc_range_total", "Ranges seen by this member.");
-    // Of more than one operation.
+    // Counts only transactions with more than one operation.
     txns = counter("etcd_mvcc_txn_total", "Transactions seen by this member.");
-    // A gauge, as etcd's.
+    // This is a gauge, as in etcd.
     put_size = gauge("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes put by this member.");
     proposals_failed = counter("etcd_server_proposals_failed_total", "Proposals that failed.");
     read_indexes_failed = counter("etcd_server_read_indexes_failed_total", "ReadIndex requests that failed.");
-    // Longer than a second.
     slow_read_indexes = counter("etcd_server_slow_read_indexes_total", "Reads that waited over a second for ReadIndex.");
 
     // Leases.
@@ -201,10 +196,10 @@ metrics! {
     snapshot_synced = histogram("etcd_snap_db_fsync_duration_seconds", "Time to sync a received snapshot.", 0.001, 14);
 }
 
-/// Creates metrics and registers them. The first test finds names that are taken or malformed.
-struct Maker<'a>(&'a Registry);
+/// Creates metrics and registers them. A duplicate or malformed name panics, which any test that starts a member reveals.
+struct Registrar<'a>(&'a Registry);
 
-impl Maker<'_> {
+impl Registrar<'_> {
     fn register<T: Collector + Clone + 'static>(&self, made: prometheus::Result<T>) -> T {
         let metric = made.expect("a valid metric name");
         self.0.register(Box::new(metric.clone())).expect("a metric name used once");
@@ -255,7 +250,7 @@ fn operations() -> impl Iterator<Item = &'static str> {
     Op::ALL.iter().map(|op| op.name())
 }
 
-/// The labels of a histogram by operation and success: two samples for each.
+/// The label values of a histogram by operation and success: two time series for each operation, failure first.
 fn outcomes(
     names: impl Iterator<Item = &'static str>,
     labels: impl Fn(&'static str, &'static str) -> Vec<&'static str>,
@@ -263,18 +258,16 @@ fn outcomes(
     names.flat_map(|name| [labels(name, "false"), labels(name, "true")]).collect()
 }
 
-/// The position of an outcome among those samples.
-fn place(operation: usize, success: bool) -> usize {
+/// The index of an operation's time series in the list from [`outcomes`].
+fn series_index(operation: usize, success: bool) -> usize {
     operation * 2 + usize::from(success)
 }
 
-/// The position of read-only transactions, which etcd counts separately.
+/// The operation index of read-only transactions, which etcd counts separately. It follows those of all [`Op`]s.
 const READ_ONLY_TXN: usize = Op::ALL.len();
 
 impl Metrics {
-    /// Counts a commit of so many bytes to the backend. Its time is divided into commits of [`COMMIT_BYTES`]: etcd
-    /// commits ten times a second, and so little at a time, and alerts on slow commits are about the disk, not about
-    /// the size of a commit.
+    /// Records a flush of `bytes` to the database, as if it were several commits of [`COMMIT_BYTES`] each. etcd commits ten times a second, so its commits are small. Without the split, the alerts on slow commits would fire for a large flush on a healthy disk.
     pub(crate) fn committed(&self, bytes: usize, took: Duration) {
         let commits = u32::try_from(bytes.div_ceil(COMMIT_BYTES)).unwrap_or(u32::MAX).max(1);
         let each = took.as_secs_f64() / f64::from(commits);
@@ -284,8 +277,7 @@ impl Metrics {
         }
     }
 
-    /// Counts a snapshot record in the WAL: the times to encode it and to sync it. etcd writes a file of its own at
-    /// that time, and calls it a snapshot.
+    /// Records the times to encode and to sync a snapshot record in the WAL. At this point etcd writes a snapshot file, whose metrics these are.
     pub(crate) fn covered(&self, encoding: Duration, syncing: Duration) {
         self.snap_encoding.observe(encoding.as_secs_f64());
         self.snap_fsync.observe(syncing.as_secs_f64());
@@ -294,18 +286,17 @@ impl Metrics {
 
     /// Counts an applied entry: its operation, whether it succeeded, and its time.
     pub(crate) fn applied(&self, op: Op, success: bool, took: Duration) {
-        self.apply.observe(place(op as usize, success), took);
+        self.apply.observe(series_index(op as usize, success), took);
     }
 
-    /// Counts an answered request. A request that went through the log is successful if it was applied, whatever its
-    /// outcome is.
-    pub fn answered(&self, op: Op, success: bool, took: Duration) {
-        self.requests.observe(place(op as usize, success), took);
+    /// Records a request that has got its response. A request that went through the log counts as successful if it was applied, whatever its outcome is.
+    pub fn responded(&self, op: Op, success: bool, took: Duration) {
+        self.requests.observe(series_index(op as usize, success), took);
     }
 
-    /// Counts an answered read-only transaction.
-    pub fn answered_read_only(&self, success: bool, took: Duration) {
-        self.requests.observe(place(READ_ONLY_TXN, success), took);
+    /// Records a read-only transaction that has got its response.
+    pub fn responded_read_only(&self, success: bool, took: Duration) {
+        self.requests.observe(series_index(READ_ONLY_TXN, success), took);
     }
 
     /// Counts a read of a range.
@@ -318,7 +309,7 @@ impl Metrics {
         op_counters::read_only(self, response);
     }
 
-    /// Updates the gauges of watchers after a change in one hub.
+    /// Updates the gauges of watchers after the counts in one shard's watch hub have changed.
     pub(crate) fn move_watchers(&self, from: watch::Counts, to: watch::Counts) {
         let change = |gauge: &IntGauge, from: usize, to: usize| {
             if from != to {
@@ -348,7 +339,7 @@ impl Metrics {
     /// Drops the measurements of a removed member.
     pub(crate) fn forget(&self, id: u64) {
         for histogram in [&self.round_trip, &self.snapshot_sent, &self.snapshot_received] {
-            // It fails if there are none.
+            // The removal fails if the member has no measurements, which is fine.
             let _ = histogram.remove_label_values(&[format!("{id:x}").as_str()]);
         }
     }

@@ -1,6 +1,6 @@
-//! Keeps a panic in [optional work](controllers::optional) from ending the member, and reports it.
+//! Catches panics in [optional controllers](controllers::optional), so that they do not stop the member, and reports them.
 //!
-//! Such work may run Raft or apply entries on its way. A panic there ends the member whoever catches it (`engine/drive.rs`).
+//! Such a controller may happen to run Raft or apply entries. A panic in that code stops the member even if it is caught here (`engine/drive.rs`).
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -12,13 +12,13 @@ use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The delays before a duty starts again.
+/// The delays before a controller is restarted.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 
-/// For how long a panic is reported, and counts for the next delay.
+/// For how long a panic is reported, and lengthens the delay after the next panic.
 const REMEMBERED: Duration = Duration::from_secs(900);
 
-/// The last panic of each duty.
+/// The last panic of each controller.
 #[derive(Default)]
 pub(crate) struct Panics(Mutex<BTreeMap<&'static str, Panic>>);
 
@@ -32,42 +32,42 @@ impl Panics {
     /// Runs `work`. After a panic it returns the delay before the next attempt.
     pub(crate) async fn catch<T>(
         &self,
-        duty: &'static str,
+        controller: &'static str,
         work: impl Future<Output = T>,
     ) -> Result<T, Duration> {
         let work = async {
-            crate::test_settings::failpoint(duty);
+            crate::test_settings::failpoint(controller);
             work.await
         };
-        AssertUnwindSafe(work).catch_unwind().await.map_err(|panic| self.note(duty, text(&*panic)))
+        AssertUnwindSafe(work).catch_unwind().await.map_err(|panic| self.record(controller, text(&*panic)))
     }
 
-    /// The same for work that blocks.
-    pub(crate) fn catch_now<T>(&self, duty: &'static str, work: impl FnOnce() -> T) -> Result<T, Duration> {
-        self.catch(duty, async { work() }).now_or_never().expect("nothing is awaited")
+    /// Like [`Panics::catch`], for synchronous work.
+    pub(crate) fn catch_now<T>(&self, controller: &'static str, work: impl FnOnce() -> T) -> Result<T, Duration> {
+        self.catch(controller, async { work() }).now_or_never().expect("nothing is awaited")
     }
 
-    fn note(&self, duty: &'static str, text: String) -> Duration {
+    fn record(&self, controller: &'static str, text: String) -> Duration {
         let mut panics = self.0.lock();
-        let last = panics.get(duty).filter(|last| last.at.elapsed() < REMEMBERED);
+        let last = panics.get(controller).filter(|last| last.at.elapsed() < REMEMBERED);
         let mut backoff = last.map_or(BACKOFF, |last| last.backoff);
         let delay = backoff.next_delay();
         tracing::error!(
-            task = duty,
+            task = controller,
             error = text,
             ?delay,
             "a background task has panicked, and will be restarted after a delay; report this bug with the \
              server log"
         );
-        panics.insert(duty, Panic { at: Instant::now(), backoff, text });
+        panics.insert(controller, Panic { at: Instant::now(), backoff, text });
         delay
     }
 
     /// A sentence for each recent panic, with the next step.
     pub(crate) fn reports(&self) -> Vec<String> {
-        let report = |(duty, Panic { text, .. }): (_, &Panic)| {
+        let report = |(controller, Panic { text, .. }): (_, &Panic)| {
             format!(
-                "The task \"{duty}\" has panicked, and is restarted with a delay: {text}. Report this bug with the server log."
+                "The task \"{controller}\" has panicked, and is restarted with a delay: {text}. Report this bug with the server log."
             )
         };
         self.0.lock().iter().filter(|(_, last)| last.at.elapsed() < REMEMBERED).map(report).collect()
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn delays_grow_until_a_duty_has_run_for_long() {
+    async fn restart_delays_grow_until_a_controller_runs_stably() {
         let panics = Panics::default();
         let fail = || panics.catch_now::<()>("scrub", || panic!("a bug")).map_err(|delay| delay.as_secs());
         assert_eq!([(); 11].map(|()| fail()), [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300].map(Err));

@@ -1,4 +1,4 @@
-//! Problems that are judged on recent events. Over the whole uptime, a good month would hide a bad hour.
+//! Detects a slow disk and repeated elections from recent events. Statistics over the whole uptime would let a good month hide a bad hour.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use api::problems::Kind;
 use parking_lot::Mutex;
 
 /// The most events of a kind that count, so that many fast syncs do not hide the slow ones that follow.
-const KEPT: usize = 500;
+const MAX_EVENTS: usize = 500;
 const SYNC_WINDOW: Duration = Duration::from_secs(300);
 const ELECTION_WINDOW: Duration = Duration::from_secs(3_600);
 
@@ -17,9 +17,9 @@ const ELECTION_WINDOW: Duration = Duration::from_secs(3_600);
 pub(crate) struct Events<T>(Mutex<VecDeque<(Duration, T)>>);
 
 impl<T: Copy> Events<T> {
-    pub(crate) fn note(&self, now: Duration, event: T) {
+    pub(crate) fn record(&self, now: Duration, event: T) {
         let mut events = self.0.lock();
-        if events.len() == KEPT {
+        if events.len() == MAX_EVENTS {
             events.pop_front();
         }
         events.push_back((now, event));
@@ -38,15 +38,14 @@ pub struct Recent {
 }
 
 impl Recent {
-    /// The 99th percentile of the syncs; zero if there was none.
+    /// The 99th percentile of the recent sync durations, or zero if there was no sync.
     pub fn sync_p99(&self, now: Duration) -> Duration {
         let mut syncs = self.syncs.within(SYNC_WINDOW, now);
         syncs.sort_unstable();
         syncs.iter().rev().nth(syncs.len() / 100).copied().unwrap_or_default()
     }
 
-    /// How much of the time from `began` to `ended` a write has probably waited for this member's WAL. It waits for at most two
-    /// syncs: the one that was running, and its own.
+    /// Estimates how long a write that lasted from `began` to `ended` has waited for this member's WAL. A write waits for at most two syncs: the one that was running, and its own. So the estimate is the sum of the two longest.
     pub fn wal_wait(&self, began: Duration, ended: Duration) -> Duration {
         let syncs = self.syncs.0.lock();
         let since = syncs.iter().rev().take_while(|(at, _)| *at > began);
@@ -58,11 +57,13 @@ impl Recent {
         longest.into_iter().sum()
     }
 
-    /// A few slow syncs are no problem, even if an idle member has made no others.
+    /// Reports a slow disk if too many recent syncs were slow. A few slow syncs are tolerated, even if an idle member has made no others.
     pub fn slow_disk(&self, now: Duration) -> Option<Problem> {
         let syncs = self.syncs.within(SYNC_WINDOW, now);
         let all = syncs.len();
-        [(100, 5), (16, 10.max(all / 10))].into_iter().find_map(|(millis, tolerated)| {
+        // Each limit is a duration in milliseconds, and the number of syncs that may exceed it.
+        let limits = [(100, 5), (16, 10.max(all / 10))];
+        limits.into_iter().find_map(|(millis, tolerated)| {
             let slow = syncs.iter().filter(|took| **took > Duration::from_millis(millis)).count();
             let fact = format!(
                 "The disk delays writes: {slow} of the last {all} WAL syncs lasted over {millis} ms."
@@ -71,7 +72,7 @@ impl Recent {
         })
     }
 
-    /// In a rolling restart, the leadership can leave each member and return to it.
+    /// Reports a problem if the leader has changed too often within an hour. Two changes per member are tolerated, because in a rolling restart the leadership can leave each member and return to it.
     pub fn repeated_elections(&self, members: usize, now: Duration) -> Option<Problem> {
         let changes = self.elections.within(ELECTION_WINDOW, now).len();
         (changes > 2 * members.max(1)).then(|| {
@@ -90,8 +91,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_judged_by_its_last_syncs() {
-        // Runs of syncs, as their number and their milliseconds.
+    fn only_recent_syncs_make_a_disk_slow() {
+        // Each pair is a number of consecutive syncs, and their duration in milliseconds.
         for (runs, is_slow, p99) in [
             ([(6_000, 1), (6, 300)], true, 300),
             ([(6_000, 1), (5, 300)], false, 1),
@@ -102,7 +103,7 @@ mod tests {
         ] {
             let (recent, now) = (Recent::default(), Duration::ZERO);
             for (count, millis) in runs {
-                (0..count).for_each(|_| recent.syncs.note(now, Duration::from_millis(millis)));
+                (0..count).for_each(|_| recent.syncs.record(now, Duration::from_millis(millis)));
             }
             assert_eq!(
                 (
@@ -120,7 +121,7 @@ mod tests {
     fn more_elections_than_in_a_rolling_restart_are_a_problem_for_an_hour() {
         let (recent, now) = (Recent::default(), Duration::ZERO);
         for changes in 1..=7 {
-            recent.elections.note(now, ());
+            recent.elections.record(now, ());
             let found = recent.repeated_elections(3, now);
             assert_eq!(found.is_some_and(|one| one.is(Kind::ElectionsRepeat)), changes == 7);
         }

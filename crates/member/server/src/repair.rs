@@ -1,4 +1,4 @@
-//! The files and sockets of [`controllers::repair`]: `repair.json`, the damaged data, and the peer port while no member runs.
+//! The file and network operations of an automatic repair, which [`controllers::repair`] directs. They keep the repair's record in `repair.json`, move the damaged data aside, and respond on the peer port while no member runs.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -8,7 +8,7 @@ use std::path::Path;
 use backend::footprint::{self, Footprint};
 use controllers::joining::Condition;
 use controllers::repair::RepairFiles;
-use controllers::repair::record::{LastRepair, Obstacle, RepairRecord, Stage};
+use controllers::repair::record::{LastRepair, RepairBlocker, RepairRecord, Stage};
 use controllers::repair::rejoin::{self, RejoinError};
 use datadir::{Data, DataDir, Kept, Replacement};
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ use crate::bootstrap::or_warn;
 use crate::calls::members;
 use crate::compaction::free_space::{compresses, warn_of_decompression};
 use crate::config::{ClusterState, Config};
-use crate::duty_host::PeerClient;
+use crate::controller_host::PeerClient;
 use crate::jobs::DISK_RESERVE;
 use crate::joining::{InitialCluster, by_name};
 use crate::member::Member;
@@ -30,7 +30,7 @@ impl RepairFiles for Config {
     }
 
     fn update_record(&self, change: impl FnOnce(&mut RepairRecord)) -> io::Result<()> {
-        // The main thread writes it when the member fails, while the member's tasks still run.
+        // The lock is needed because the main thread writes the record when the member fails, while the member's tasks still run.
         static WRITING: Mutex<()> = Mutex::new(());
         let _writing = WRITING.lock();
         Ok(self.dir().update(|state| {
@@ -40,11 +40,11 @@ impl RepairFiles for Config {
         })?)
     }
 
-    fn check_replaceable(&self) -> Result<(), Obstacle> {
-        // The main thread and the member's tasks can ask at once, and their trials have one path.
+    fn check_replaceable(&self) -> Result<(), RepairBlocker> {
+        // The free space at the last trial write, and whether the data fitted. The lock also serializes the main thread and the member's tasks, whose trials use the same path.
         static TRIED: Mutex<Option<(u64, bool)>> = Mutex::new(None);
         let mut tried = TRIED.lock();
-        // The first step of `set_aside`. Dropping its result undoes it.
+        // Tries the first step of `set_aside`, which is undone when `trial` is dropped.
         let trial = self.dir().stage(Replacement::Repair("trial".to_owned())).map_err(io::Error::from)?;
         let Some(free) = platform::free_bytes(&self.data_dir) else { return Ok(()) };
         let path = self.backend_path();
@@ -54,11 +54,11 @@ impl RepairFiles for Config {
         if free >= bytes + DISK_RESERVE {
             return Ok(());
         }
-        // The file system may compress. A blocked repair asks every few seconds, so a result holds until the free space changes.
+        // The data may still fit if the file system compresses, so a trial write decides. A blocked repair checks every few seconds, so the result is reused until the free space changes by a tenth.
         tried.take_if(|(then, _)| then.abs_diff(free) > free / 10);
         let (_, fits) =
             tried.get_or_insert_with(|| (free, write_sample(&path, &trial.dir().database(), bytes).is_ok()));
-        if *fits && free >= DISK_RESERVE { Ok(()) } else { Err(Obstacle::NoRoom(free, bytes + DISK_RESERVE)) }
+        if *fits && free >= DISK_RESERVE { Ok(()) } else { Err(RepairBlocker::NoRoom(free, bytes + DISK_RESERVE)) }
     }
 
     fn has_data(&self) -> bool {
@@ -90,7 +90,7 @@ impl RepairFiles for Config {
     }
 }
 
-/// Writes so many bytes of the file `from`, repeated if necessary, unless that would leave less than [`DISK_RESERVE`].
+/// Writes `bytes` bytes from the file `from`, repeating it if necessary. Fails before less than [`DISK_RESERVE`] would be free.
 fn write_sample(from: &Path, to: &Path, mut bytes: u64) -> io::Result<()> {
     let mut sample = SpaceGuard::leaving(File::create(to)?, DISK_RESERVE);
     while let copied @ 1.. = io::copy(&mut File::open(from)?.take(bytes), &mut sample)? {
@@ -110,9 +110,9 @@ fn size(path: &Path) -> u64 {
     own + inside.into_iter().flatten().flatten().map(|entry| size(&entry.path())).sum::<u64>()
 }
 
-/// Moves the record of an earlier release into `member`, unless a repair is in progress.
+/// Moves a `repair.json` that an earlier release has left beside the `member` directory into it, unless a repair is in progress.
 pub(crate) fn move_record(config: &Config) {
-    // After a failure it stays where it is also read.
+    // After a failure the record stays at its old path, where it is still found.
     let _ = config.dir().update(datadir::MemberState::tidy_repair_record);
 }
 
@@ -145,13 +145,13 @@ pub(crate) fn begin_repair(config: &Config, damage: &str) -> bool {
     false
 }
 
-/// The same for a member that has failed while it ran. Returns false also if it is not damaged.
+/// Like `begin_repair`, for a member that has failed while it ran. Also returns false if the member is not damaged, or may have the only copy of the data.
 pub fn begin_repair_of(member: &Member) -> bool {
     let damage = member.damage().filter(|_| !member.repairs.may_be_only_copy());
     damage.is_some_and(|damage| begin_repair(member.config(), &damage))
 }
 
-/// Writes `repair.json` from the member list of a peer that the flags name, if one responds.
+/// Recreates a lost `repair.json` from the member list of a peer in `--join` or `--initial-cluster`, if one responds.
 fn recover_record(config: &Config, peers: &PeerClient<'_>) -> Result<(), Box<dyn std::error::Error>> {
     let urls: Vec<String> =
         config.duties.join.iter().chain(config.duties.initial_cluster.values().flatten()).cloned().collect();
@@ -159,14 +159,13 @@ fn recover_record(config: &Config, peers: &PeerClient<'_>) -> Result<(), Box<dyn
         return Ok(());
     };
     config.dir().create()?;
-    Ok(config.update_record(|record| *record = found).map_err(Obstacle::from)?)
+    Ok(config.update_record(|record| *record = found).map_err(RepairBlocker::from)?)
 }
 
 /// Requests the repair, and sets the damaged data aside once it is granted. Meanwhile it responds on `listeners`, the peer
 /// ports: the leader checks which process has the member's address, and liveness probes connect there.
 ///
-/// Returns the flags of a first start. Returns none if the repair is blocked and the data are in place: the member
-/// then starts with them, and repeats its request. Also returns none if there are no data and the cluster has been replaced.
+/// Returns the cluster that the emptied member must join. Returns None if the repair is blocked and the data are still in place: the member then starts with them, and repeats its request. Also returns None if there are no data and the cluster has been replaced.
 pub async fn rejoin(
     config: &Config,
     listeners: Vec<Listener>,
@@ -174,7 +173,7 @@ pub async fn rejoin(
     let name = &config.duties.name;
     let process = crate::run::random();
     for listener in listeners {
-        tokio::spawn(peer::answer_all(listener, move || {
+        tokio::spawn(peer::respond_to_all(listener, move || {
             apply::to_json(&Condition { process, is_damaged: true })
         }));
     }
@@ -204,7 +203,7 @@ pub async fn rejoin(
 /// true if the member has no state.
 ///
 /// # Errors
-/// What the operator has to do to use those data.
+/// The forced cluster would be empty. The message explains how to use the data that were set aside.
 pub(crate) fn check_forced_start(config: &Config, is_empty: bool) -> Result<(), String> {
     match config.read_record().last.filter(|last| last.stage != Stage::Done) {
         Some(last) if is_empty && config.has_begun_to_set_aside(&last) => Err(format!(
@@ -248,7 +247,7 @@ mod tests {
 
     use super::*;
 
-    /// When a member fails, its main thread and its task for repairs both ask.
+    /// When a member fails, its main thread and its repair controller both run this check.
     #[test]
     fn two_threads_find_a_directory_replaceable_at_once() {
         let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! This process as a source of replicas, and as a replica. [`replica`] has the design.
+//! The state that a process needs in order to be a replica, or the source of replicas. The crate [`replica`] has the design.
 //!
 //! A replica is a [`Member`] without Raft and without peers. It has the same files, threads and services.
 //!
@@ -7,12 +7,13 @@
 //! | `link` | requests to sources, over the peer protocol |
 //! | `source` | responses to replicas |
 //! | `transfers` | snapshots for replicas |
+//! | `fetch` | downloads a snapshot for this replica |
 //! | `follower` | connects the pipeline of a replica to its source |
-//! | `record`, `directory` | the role of a data directory, and its changes at a start |
+//! | `directory` | the role of a data directory, and its changes at a start |
 //! | `hashes` | compares the data of a replica with the cluster's |
 //! | `standby` | the problems that a replica reports to its source |
 //! | `promotion`, `checks` | the steps of `cairn replica promote`, and the checks before them |
-//! | `catch_up` | takes the newer entries that have survived elsewhere, before an unplanned promotion |
+//! | `catch_up` | fetches the newer entries that have survived elsewhere, before an unplanned promotion |
 //! | `retirement`, `rejoin` | makes a member that has handed over a replica of its successor, and a member again |
 
 mod catch_up;
@@ -46,33 +47,33 @@ use self::transfers::Transfers;
 use crate::member::Member;
 use crate::spawn;
 
-/// The time for the last responses of a process, such as that to `cairn replica promote`.
+/// The time that a process gets for its last responses before it changes its role, such as the response to `cairn replica promote`.
 const LAST_RESPONSES: Duration = Duration::from_millis(200);
 
 /// What a process needs as a source of replicas, and as a replica.
 pub struct Replication {
     pub(crate) feed: Feed,
-    /// None on a member.
+    /// The state of this process as a replica, or None on a member.
     pub(crate) follower: Option<Follower>,
-    /// How this member came from a replica, if it did.
+    /// The promotion that has turned this process from a replica into a member, if there was one.
     promotion: Option<Promotion>,
     transfers: Transfers,
     pub(crate) cluster_hash: ClusterHash,
-    /// None once the process stops.
+    /// The reader of the WAL, or None once the process stops.
     log: Mutex<Option<LogReader>>,
-    /// Replicas read the log on disk one at a time.
+    /// Lets only one replica at a time read the WAL on disk.
     log_turn: Semaphore,
     /// When this process learned that its cluster has handed over.
     handed_over: Mutex<Option<Duration>>,
-    /// Held while the [`Record`] changes.
+    /// Held while the [`ReplicaRecord`] on disk changes.
     record_turn: Mutex<()>,
-    /// Replicas must turn to other sources.
+    /// Set when this process stops, so that its replicas switch to other sources.
     leaving: Latch,
-    /// By the ID of a replica: its overlapping responses are encoded one at a time, since each further thread keeps about 10 MiB.
+    /// Locks, chosen by a replica's ID, under which the overlapping responses to one replica are encoded one at a time. Each further thread that encodes would keep about 10 MiB.
     encoding: [tokio::sync::Mutex<()>; 16],
-    /// Clients must turn to other endpoints.
+    /// Set when the client ports must close, so that clients switch to other endpoints.
     closing: Latch,
-    /// The next start changes the role or the data of this process.
+    /// Set when this process must restart, in order to change its role or to replace its data.
     restart: Latch,
 }
 
@@ -118,7 +119,7 @@ impl Replication {
         self.follower.as_ref().map(|follower| &follower.upstream)
     }
 
-    /// Ends the tasks of a replica, and releases the files.
+    /// Stops the tasks of a replica, and releases the files.
     pub(crate) fn stop(&self) {
         if let Some(follower) = &self.follower {
             follower.stop.set();
@@ -128,7 +129,7 @@ impl Replication {
     }
 }
 
-/// This replica, if it is one, and the replicas that follow this process or did so recently.
+/// The status of this process if it is a replica, and of the replicas that follow it or did so recently.
 pub fn replicas(member: &Member) -> Vec<Replica> {
     match member.replication.upstream() {
         Some(upstream) => upstream.reports(member),
@@ -136,8 +137,8 @@ pub fn replicas(member: &Member) -> Vec<Replica> {
     }
 }
 
-/// Why this replica is not current. None if it is, and for a member.
-pub fn replica_obstacle(member: &Member) -> Option<String> {
+/// Explains why this replica is not current. Returns None if it is current, or if this process is a member.
+pub fn replica_lag_reason(member: &Member) -> Option<String> {
     let upstream = member.replication.upstream().filter(|upstream| !upstream.is_current(member.now()))?;
     let problems = match (upstream.problems(), upstream.source_url()) {
         (problems, Some(url)) if problems.is_empty() => {
@@ -151,32 +152,29 @@ pub fn replica_obstacle(member: &Member) -> Option<String> {
     Some(format!("this replica is not current with its cluster: {problems}"))
 }
 
-/// Whether the cluster has handed over, so that watches would be silent for ever. A replica first gets `--replica-max-lag` to
-/// become the successor, or to find it.
+/// Whether the cluster has handed over to a promoted replica, so that watches here would never get another event. A replica first gets the time `--replica-max-lag` to become the successor, or to find it.
 pub fn is_superseded(member: &Member) -> bool {
     let grace =
         if member.replication.is_replica() { member.config().replica_max_lag } else { Duration::ZERO };
     member.replication.handed_over.lock().is_some_and(|since| member.now().saturating_sub(since) >= grace)
 }
 
-/// Waits until the ports for clients must close. Clients do not repeat a refused write, but they avoid an endpoint without a
-/// connection.
+/// Waits until the client ports must close. Closing them matters because clients do not retry a refused write elsewhere, but do avoid an endpoint that refuses connections.
 pub async fn ports_closing(member: &Member) {
     clock::race(member.stopping(), member.replication.closing.wait()).await;
 }
 
-/// Sends the replicas of a stopping process to other sources. They get a moment for that, since a command whose connection breaks
-/// cannot be repeated.
+/// Sends the replicas of a stopping process to other sources, and waits briefly for them to switch. A forwarded write cannot be retried if its connection breaks.
 pub(crate) async fn dismiss(member: &Member) {
     let Replication { feed, leaving, restart, .. } = &member.replication;
     leaving.set();
     if feed.has_followers(member.now()) && !restart.is_set() {
-        // The longest round trip that the election timeout allows, or that the earth has.
+        // Waits for one round trip: the longest that the election timeout allows, but at most a second.
         tokio::time::sleep((member.config().duties.peer_timeout() / 2).min(Duration::from_secs(1))).await;
     }
 }
 
-/// Waits until open requests must not delay a change of role any longer. Those that wait for the old cluster would never end.
+/// Waits until a stop for a change of role should abandon the open requests. Requests that wait for the old cluster would never finish.
 pub async fn requests_abandoned(member: &Member) {
     member.replication.restart.wait().await;
     member.stopping().await;
@@ -208,14 +206,13 @@ fn stored_age(config: &crate::Config) -> Result<Option<i64>, datadir::Error> {
     Ok(stored.and_then(|time| backup::unix_time().checked_sub(time)).filter(|age| *age >= 0))
 }
 
-/// Makes all that is applied durable in the store, so that a start can replace the WAL.
+/// Flushes all applied entries to the database, so that the next start can replace the WAL.
 async fn flush(member: &Member) -> io::Result<()> {
     let backend = member.backend().clone();
     spawn::blocking(move || backend.flush_all().map(drop).map_err(io::Error::other)).await?
 }
 
-/// Follows a possible change of the lineage. A member that has handed over closes its ports, and notes that on disk for a later
-/// start with `--replica-of`.
+/// Reacts to a possible change of the cluster's lineage. A member whose cluster has handed over closes its client ports, and records the handover on disk for a later start with `--replica-of`.
 pub(crate) fn follow_lineage(member: &Member) {
     gate_abandoned_keys(member);
     let successor = member.cluster().lineage.successor();
@@ -251,9 +248,9 @@ pub(crate) fn follow_lineage(member: &Member) {
     }
 }
 
-/// Serves no keys while their history is known to be abandoned: in a failover, or by the source of this replica.
+/// Refuses requests for keys while this process's history is known to be abandoned: a standby has replaced the cluster in a failover, or this replica's source has refused it for that reason.
 pub(crate) fn gate_abandoned_keys(member: &Member) {
-    // Read first, since it ends once the fence is there.
+    // This is read before the fence, because it becomes None once the fence is raised. In the other order, both could be missed.
     let unfenced = member.identity.replaced_by();
     let fence = member.cluster().lineage.fence.clone().filter(|fence| fence.is_failover);
     let standby = fence.map(|fence| fence.name).or(unfenced);

@@ -9,7 +9,7 @@ use api::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
 use api::raft_request::{Command, Op};
 use apply::{Body, Shared};
 use auth::{Identity, Readable};
-use engine::{Answer, Engine, Error, RaftStatus, RequestId};
+use engine::{ProposalResult, Engine, Error, RaftStatus, RequestId};
 use raft::Proposal;
 use service::consensus::{self, Outcome};
 use service::leases::LeaseError;
@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use watch::{Frame, Hub, StreamId};
 
 use crate::access::passwords::cost_of;
-use crate::calls::leases::{ask_time_to_live, ask_to_renew};
+use crate::calls::leases::{request_time_to_live, request_renewals};
 use crate::member::Member;
 use crate::shard::Shard;
 use crate::{Config, Memory, WatchStream, slow};
@@ -58,14 +58,14 @@ impl clock::Clock for Member {
     }
 }
 
-/// The proposals and reads of the member's own duties.
+/// The proposals and reads of the member's own controllers.
 impl Member {
     /// Proposes a command without a user, and waits until it is applied here.
     pub async fn propose(&self, command: impl Command) -> Result<Outcome, Error> {
         consensus::propose_anonymously(self, command).await
     }
 
-    /// Waits until all entries that were committed before this call are applied here (ReadIndex, thesis §6.4).
+    /// Waits until all entries that were committed before this call are applied here (ReadIndex, Raft thesis §6.4).
     pub async fn linearize(&self) -> Result<(), Error> {
         if self.replication.upstream().is_some_and(|upstream| !upstream.is_current(self.now())) {
             self.metrics().read_indexes_failed.inc();
@@ -106,7 +106,7 @@ impl Consensus for Member {
         &self,
         wait: Wait,
         encode: impl FnOnce(RequestId) -> Result<Proposal, Error>,
-    ) -> Result<oneshot::Receiver<Answer>, Error> {
+    ) -> Result<oneshot::Receiver<ProposalResult>, Error> {
         if self.config().switches.as_ref().is_some_and(|dev| dev.is_killed.load(Ordering::Acquire)) {
             return Err(Error::Stopped);
         }
@@ -133,7 +133,7 @@ impl Consensus for Member {
         let (leader, urls) = leader_urls(self);
         for url in urls {
             if let Ok(Some(renewed)) =
-                ask_to_renew(self.credentials(), (leader, &url), ids, confirms, limit).await
+                request_renewals(self.credentials(), (leader, &url), ids, confirms, limit).await
             {
                 return Some(renewed);
             }
@@ -152,7 +152,7 @@ impl Consensus for Member {
         let (leader, urls) = leader_urls(self);
         for url in urls {
             if let Some(response) =
-                ask_time_to_live(self.credentials(), (leader, &url), request, limit).await?
+                request_time_to_live(self.credentials(), (leader, &url), request, limit).await?
             {
                 return Ok(Some(response));
             }
@@ -195,7 +195,7 @@ impl ServiceHost for Member {
     }
 
     fn as_replica(&self) -> Option<api::etcdserverpb::Member> {
-        let controllers::DutySettings { name, peer_urls, client_urls, .. } = &self.config().duties;
+        let controllers::ControllerSettings { name, peer_urls, client_urls, .. } = &self.config().duties;
         self.replication.is_replica().then(|| api::etcdserverpb::Member {
             id: self.id(),
             name: name.clone(),
@@ -256,7 +256,7 @@ impl ServiceHost for Member {
                 let took = self.now() - began;
                 // Requests that are refused at once are not timed.
                 if !matches!(outcome, Err(Error::TooManyRequests)) {
-                    metrics.answered(op, outcome.is_ok(), took);
+                    metrics.responded(op, outcome.is_ok(), took);
                 }
                 if took > slow::TRACED {
                     let applied = outcome.as_ref().ok();
@@ -269,12 +269,12 @@ impl ServiceHost for Member {
                 metrics.ranged(is_ok, took);
             }
             RequestEvent::Range { request, steps, outcome } => {
-                metrics.answered(Op::Range, outcome.is_ok(), steps.read - steps.began);
+                metrics.responded(Op::Range, outcome.is_ok(), steps.read - steps.began);
                 slow::range(self, request, steps, outcome);
             }
             RequestEvent::ReadTxn { request, steps, outcome } => {
-                // As in etcd, without the read round.
-                metrics.answered_read_only(outcome.is_ok(), steps.read - steps.agreed);
+                // As in etcd, the duration excludes the read round.
+                metrics.responded_read_only(outcome.is_ok(), steps.read - steps.agreed);
                 if let Ok(Body::Txn(response)) = outcome.map(Body::outline) {
                     metrics.count_read_only(response);
                 }

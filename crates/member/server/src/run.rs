@@ -14,7 +14,7 @@ use backend::Closing;
 use controllers::identity::SharedIdentity;
 use controllers::scrub::Scrubber;
 use controllers::startup::StoredMember;
-use controllers::{DutyFailure, optional};
+use controllers::{ControllerFailure, optional};
 use engine::{Engine, Error, LogWriter, RequestId};
 use parking_lot::RwLock;
 use tokio::runtime::{Builder, Runtime};
@@ -32,7 +32,7 @@ use crate::member::Member;
 use crate::membership::peer_events;
 use crate::membership::shared_secret;
 use crate::membership::voting;
-use crate::moments;
+use crate::revision_times;
 use crate::replicas::follower::{self, Follower};
 use crate::replicas::{self, Replication};
 use crate::shard::Shard;
@@ -44,7 +44,7 @@ use crate::start::{Embedded, Role, prepare};
 pub struct ThreadFailure {
     /// The thread's name.
     pub thread: String,
-    /// The reason.
+    /// The error, or the message of the panic.
     pub cause: String,
 }
 
@@ -54,8 +54,7 @@ impl fmt::Display for ThreadFailure {
     }
 }
 
-/// The future that serves the connections of one runtime thread. It is boxed where it is created, since the caller of
-/// an `async fn` compiles all of its code again.
+/// The future that serves the connections of one runtime thread. It is boxed where it is created, because otherwise each calling crate would compile all of its code again.
 pub type Serving = Pin<Box<dyn Future<Output = ()>>>;
 
 /// A member with its threads running.
@@ -67,11 +66,11 @@ pub struct Server {
     apply: Option<JoinHandle<()>>,
     flusher: Option<JoinHandle<()>>,
     compactor: Option<JoinHandle<()>>,
-    /// The thread ends when the sender is dropped.
+    /// The scrub thread, which exits when the sender is dropped.
     scrub: Option<(std::sync::mpsc::Sender<Infallible>, JoinHandle<()>)>,
     backup: Option<JoinHandle<()>>,
     follower: Option<JoinHandle<()>>,
-    /// The first shard, which ends after all others.
+    /// The thread of the first shard, which exits after those of all other shards.
     shards: Option<JoinHandle<()>>,
     send_clients_away: Option<Box<dyn FnOnce() + Send + Sync>>,
     stop_flushing: Arc<AtomicBool>,
@@ -96,7 +95,7 @@ impl Server {
         Self::start_as(role, config, failures)
     }
 
-    /// The same after [`prepare`].
+    /// Like [`Server::start`], for a caller that has already run [`prepare`].
     pub fn start_as(
         role: Role,
         config: Config,
@@ -152,14 +151,14 @@ impl Server {
         platform::spare_root_blocks();
         replicas::follow_lineage(&member);
         shared_secret::resume(&member);
-        member.moments().applied(applied.0, member.store().current_revision());
-        moments::resume(&member, last);
+        member.time_index().applied(applied.0, member.store().current_revision());
+        revision_times::resume(&member, last);
         let peers = peer_events::start(&member, failures.clone());
         let peers = peers.map_err(|error| StartError::Io("peers".into(), error))?;
         member.set_peers(peers);
         if is_replica {
             member.config().duties.secret.demand();
-            // Its sources check that.
+            // A replica needs no identity check of its own, because its sources check its identity.
             member.phases.identified.set();
             member.replication.feed.activate_at(applied.0);
         } else {
@@ -198,39 +197,39 @@ impl Server {
             _lock: lock,
         };
         let shared = || Arc::clone(&member);
-        let on = shared();
-        server.apply = Some(server.spawn("apply", move || engine::run_apply_thread(&*on)));
+        let host = shared();
+        server.apply = Some(server.spawn("apply", move || engine::run_apply_thread(&*host)));
         if let Some(backups) = member.config().backup.clone() {
             wal.keep(backups.log_bytes);
-            let (on, reader) = (shared(), wal.reader());
+            let (host, reader) = (shared(), wal.reader());
             server.backup = Some(server.spawn("backups", move || -> Result<(), Error> {
-                scheduled::run(&on, &reader, &backups);
+                scheduled::run(&host, &reader, &backups);
                 Ok(())
             }));
         }
         if !member.config().scrub_interval.is_zero() {
-            let (on, reader, (stop, stopped)) = (shared(), wal.reader(), std::sync::mpsc::channel());
-            server.scrub = Some((stop, server.spawn("scrub", move || scrub(&on, reader, &stopped))));
+            let (host, reader, (stop, stopped)) = (shared(), wal.reader(), std::sync::mpsc::channel());
+            server.scrub = Some((stop, server.spawn("scrub", move || scrub(&host, reader, &stopped))));
         }
-        let (on, reader) = (shared(), wal.reader());
-        server.log_reader = Some(server.spawn("log-reader", move || read_log(&on, &reader)));
-        let on = shared();
-        server.wal = Some(server.spawn("wal", move || LogWriter::new(wal).run(&*on)));
-        let on = shared();
+        let (host, reader) = (shared(), wal.reader());
+        server.log_reader = Some(server.spawn("log-reader", move || read_log(&host, &reader)));
+        let host = shared();
+        server.wal = Some(server.spawn("wal", move || LogWriter::new(wal).run(&*host)));
+        let host = shared();
         server.flusher = Some(server.spawn("flusher", move || {
-            let file = on.config().backend_path();
-            flush_thread::run(&on, &stop_flushing).map_err(|error| format!("{}: {error}", file.display()))
+            let file = host.config().backend_path();
+            flush_thread::run(&host, &stop_flushing).map_err(|error| format!("{}: {error}", file.display()))
         }));
-        let on = shared();
-        server.compactor = Some(server.spawn("compactor", move || compaction::run(&on, &stop_compacting)));
-        let on = shared();
+        let host = shared();
+        server.compactor = Some(server.spawn("compactor", move || compaction::run(&host, &stop_compacting)));
+        let host = shared();
         server.clock = Some(server.spawn("clock", move || -> Result<(), Error> {
-            clock_thread::run(&on, &stop_clock);
+            clock_thread::run(&host, &stop_clock);
             Ok(())
         }));
         if is_replica {
-            let on = shared();
-            server.follower = Some(server.spawn("replica", move || follower::run(&on, unapplied)));
+            let host = shared();
+            server.follower = Some(server.spawn("replica", move || follower::run(&host, unapplied)));
         }
         // Applies the entries in the log, and makes the only voter a leader, without waiting for the first tick.
         member.inbox().tick(1, false);
@@ -238,7 +237,7 @@ impl Server {
         Ok(server)
     }
 
-    /// The member.
+    /// The state that the member's threads share.
     pub fn member(&self) -> &Arc<Member> {
         &self.member
     }
@@ -257,14 +256,12 @@ impl Server {
         Ok(())
     }
 
-    /// Sets what [`Server::stop`] calls before any stream ends. A client that saw its watch end first would log in here once more, and
-    /// resume the watch with a token that the next process does not know.
+    /// Sets the function that [`Server::stop`] calls to turn clients away, before it closes any stream. Otherwise a client whose watch was closed would log in here again, and then resume the watch with a token that the next process does not know.
     pub fn send_clients_away_with(&mut self, send_away: impl FnOnce() + Send + Sync + 'static) {
         self.send_clients_away = Some(Box::new(send_away));
     }
 
-    /// Stops the member, in limited time: the leadership is transferred, streams end, connections end once their calls
-    /// are served, committed entries are applied and flushed, and the WAL is closed.
+    /// Stops the member within a bounded time: transfers the leadership, closes the streams, closes each connection once its requests are served, applies and flushes the committed entries, and closes the WAL.
     ///
     /// A background job, such as a hash, may hold the database a little longer. To open it again in this process, drop
     /// all references to the member, and wait on the result.
@@ -273,7 +270,7 @@ impl Server {
         let began = member.now();
         scheduled::wind_down(&member);
         wait(replicas::dismiss(&member));
-        // After a handover the other members are leaving too.
+        // After a handover to a replica, the leadership is not transferred, because the other members are stopping too.
         if !crate::is_superseded(&member) {
             wait(controllers::leadership::hand_over(&*member));
         }
@@ -292,7 +289,7 @@ impl Server {
             clock.thread().unpark();
         }
         join(self.clock.take());
-        moments::finish(&member);
+        revision_times::finish(&member);
         member.peers().stop();
         member.engine().log_reads().close();
         join(self.log_reader.take());
@@ -316,20 +313,20 @@ impl Server {
         name: &str,
         run: impl FnOnce() -> Result<(), E> + Send + 'static,
     ) -> JoinHandle<()> {
-        spawn_needed(self.failures.clone(), name, run).expect("the system can start a thread")
+        spawn_essential(self.failures.clone(), name, run).expect("the system can start a thread")
     }
 }
 
-/// What the runtime threads share. Each starts the next one.
+/// The state that the runtime threads share. Each of these threads starts the next one when the load needs it.
 struct Shards {
     member: Arc<Member>,
     failures: mpsc::UnboundedSender<ThreadFailure>,
     serve: Box<dyn Fn(usize) -> Serving + Send + Sync>,
-    /// The revision at the first start. A later one could be ahead of the events that are on their way to a mailbox.
+    /// The revision when the first shard started, after which every shard's watchers begin. The current revision at a later shard's start could be ahead of events that are still on their way to its mailbox.
     revision: i64,
-    /// Has a receiver for each thread whose own work has not ended.
+    /// Each thread holds a receiver until its own work is finished, so the channel closes when all threads are done.
     serving: watch::Sender<()>,
-    /// Shared while a thread polls tasks, which may have timers of any runtime.
+    /// Each thread holds the read lock while it polls tasks. A task that has moved may still have timers of another runtime, so a runtime shuts down only after it has got the write lock.
     polling: RwLock<()>,
 }
 
@@ -337,11 +334,11 @@ impl Shards {
     fn start(self: Arc<Self>, number: usize) -> std::io::Result<JoinHandle<()>> {
         let (serving, (hand_over, runtime)) = (self.serving.subscribe(), oneshot::channel::<Runtime>());
         let thread =
-            spawn_needed(self.failures.clone(), &format!("shard-{number}"), move || -> Result<(), &str> {
+            spawn_essential(self.failures.clone(), &format!("shard-{number}"), move || -> Result<(), &str> {
                 let Ok(runtime) = runtime.blocking_recv() else { return Ok(()) };
                 let polling = self.polling.read();
                 let next = runtime.block_on(async {
-                    // Polled first, so that the thread has its shard before it serves anything.
+                    // `run_shard` is polled first, so that the thread has its shard before it serves anything.
                     tokio::select! {
                         biased;
                         () = self.run_shard(number) => Err("its task panicked"),
@@ -354,7 +351,7 @@ impl Shards {
                 join(next);
                 Ok(())
             })?;
-        // The thread comes first: if it is refused, the calling runtime could not drop another one.
+        // The runtime is built after the thread has started. In the other order, a failed spawn would drop a runtime inside the calling runtime, which tokio forbids.
         let _ = hand_over.send(Builder::new_current_thread().enable_io().enable_time().build()?);
         Ok(thread)
     }
@@ -365,8 +362,7 @@ impl Shards {
         let task =
             Shard::serve(Shard::install(Arc::clone(&self.member), number, first_request, self.revision));
         threads.enter(number);
-        // It has a task of its own, or each request would poll all duties.
-        // When the load falls, it follows the connections whose watch streams it has, so that events do not wake this thread.
+        // The shard runs in a task of its own, or each request would also poll all controllers. When the load falls, the task moves to another thread together with the connections whose watch streams it has, so that events do not wake this thread.
         let (alive, ended) = oneshot::channel::<()>();
         let task = async move {
             task.await;
@@ -411,14 +407,14 @@ impl Shards {
     }
 }
 
-/// Starts a thread whose failure ends the member.
-fn spawn_needed<E: fmt::Display>(
+/// Starts a thread whose failure stops the member.
+fn spawn_essential<E: fmt::Display>(
     failures: mpsc::UnboundedSender<ThreadFailure>,
     name: &str,
     run: impl FnOnce() -> Result<(), E> + Send + 'static,
 ) -> std::io::Result<JoinHandle<()>> {
     let thread = name.to_owned();
-    // The thread "apply" must handle transactions as deep as members of etcd accept.
+    // These threads get a large stack, because applying must handle transactions that are nested as deeply as etcd accepts.
     let builder = std::thread::Builder::new().name(name.to_owned()).stack_size(api::limits::TXN_STACK_BYTES);
     spawn::thread_with(builder, move || {
         let cause = match catch_unwind(AssertUnwindSafe(run)) {
@@ -426,16 +422,16 @@ fn spawn_needed<E: fmt::Display>(
             Ok(Err(error)) => error.to_string(),
             Err(panic) => crate::panics::text(&*panic),
         };
-        // The receiver is gone once the process is ending.
+        // The receiver is gone if the process is already exiting.
         let _ = failures.send(ThreadFailure { thread, cause });
     })
 }
 
 /// Reads the log on disk for members that need older entries, until the queue is closed.
 fn read_log(member: &Member, reader: &LogReader) -> Result<(), WalError> {
-    let mut questions = Vec::new();
-    while member.engine().log_reads().take(&mut questions) {
-        for read in questions.drain(..) {
+    let mut reads = Vec::new();
+    while member.engine().log_reads().take(&mut reads) {
+        for read in reads.drain(..) {
             let read = engine::read_log(member, reader, read);
             if let Err(error @ WalError::Damaged { .. }) = &read {
                 member.repairs.note_damage(error.to_string());
@@ -459,15 +455,15 @@ fn scrub(member: &Member, log: LogReader, stop: &Receiver<Infallible>) -> Result
 
 fn join(thread: Option<JoinHandle<()>>) {
     if let Some(thread) = thread {
-        // Its failure was reported already.
+        // A failure of the thread has already been sent to `failures`.
         let _ = thread.join();
     }
 }
 
-/// Runs the member's tasks in its cluster, until it stops.
+/// Runs the controllers and the other periodic tasks, until the member stops.
 async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<ThreadFailure>) {
     let host = &**member;
-    let times = optional(host, "times of revisions", || moments::monitor(member));
+    let times = optional(host, "times of revisions", || revision_times::monitor(member));
     let memory = optional(host, "memory limit", || member.memory().monitor(host));
     if member.replication.is_replica() {
         let history = optional(host, "space of kept history", || {
@@ -479,14 +475,14 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
             () = member.stopping() => return,
         }
     }
-    let fail = |failure: DutyFailure| {
+    let fail = |failure: ControllerFailure| {
         let thread = match failure {
-            DutyFailure::InitialCheck(_) => "initial corruption check",
-            DutyFailure::Recovery(_) | DutyFailure::Untrusted(_) => "raft",
-            DutyFailure::RemovedForRepair(_) => "corruption check",
-            DutyFailure::OtherCluster(_) => "startup",
+            ControllerFailure::InitialCheck(_) => "initial corruption check",
+            ControllerFailure::Recovery(_) | ControllerFailure::Untrusted(_) => "raft",
+            ControllerFailure::RemovedForRepair(_) => "corruption check",
+            ControllerFailure::OtherCluster(_) => "startup",
         };
-        // The receiver is gone once the process is ending.
+        // The receiver is gone if the process is already exiting.
         let _ = failures.send(ThreadFailure { thread: thread.to_owned(), cause: failure.to_string() });
     };
     let once_published = async {

@@ -1,7 +1,6 @@
 //! The [`engine::Shard`] of each runtime thread, and the task that runs it.
 //!
-//! A request uses the shard of the thread that it is on. A watch stream keeps its shard when its connection moves to another thread, so
-//! a shard has a lock. Its task holds that for a whole poll, so other threads see only what a task of the same thread could.
+//! A request uses the shard of the thread that it runs on. A watch stream keeps its shard when its connection moves to another thread, so a shard needs a lock. The shard's task holds the lock for a whole poll, so other threads never see the shard in the middle of a poll.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -9,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use auth::{Identity, Readable};
-use engine::{Answer, Error, Mail, RequestId};
+use engine::{ProposalResult, Error, Mail, RequestId};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::ReentrantMutex;
@@ -27,7 +26,7 @@ thread_local! {
     static CURRENT: RefCell<Option<SharedShard>> = const { RefCell::new(None) };
 }
 
-/// The interval at which requests that have waited too long are ended.
+/// The interval of the *sweep*, which fails the requests that have timed out.
 const SWEEP: Duration = Duration::from_millis(100);
 
 /// The result of a read round.
@@ -35,21 +34,22 @@ type Confirmed = Result<(), Error>;
 
 pub(crate) struct Shard {
     member: Arc<Member>,
-    pipeline: engine::Shard<TaskWaiter<Answer>, TaskWaiter<Confirmed>>,
+    pipeline: engine::Shard<TaskWaiter<ProposalResult>, TaskWaiter<Confirmed>>,
     watch_rights: RefCell<WatchRights>,
-    /// [`crate::is_superseded`] at the last sweep. Watch streams then end, so that their clients turn to the new cluster.
+    /// [`crate::is_superseded`] at the last sweep. If it is set, watch streams close, so that their clients switch to the new cluster.
     is_superseded: Cell<bool>,
 }
 
 impl Shard {
-    /// The shard of the calling thread.
+    /// Calls `f` with the locked shard of the calling thread.
     ///
-    /// Panics outside the member's runtime threads: there is no request there to serve.
+    /// # Panics
+    /// The calling thread is not one of the member's runtime threads.
     pub(crate) fn with<T>(f: impl FnOnce(&Shard) -> T) -> T {
         Self::current(|shard| f(&shard.lock()))
     }
 
-    /// The same without locking it.
+    /// Like [`Shard::with`], but does not lock the shard.
     pub(crate) fn current<T>(f: impl FnOnce(&SharedShard) -> T) -> T {
         CURRENT.with_borrow(|shard| f(shard.as_ref().expect("called on one of the member's runtime threads")))
     }
@@ -78,15 +78,15 @@ impl Shard {
         let mut mail = Mail::default();
         // Timers are replaced and not reset, so that they follow this task to another thread.
         let mut sweep = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
-        // Ends once all tasks and sockets of this thread that are ready were served.
+        // Holds at most one `yield_now`, which completes once all ready tasks and sockets of this thread have been served. That begins the shard's next *turn*, in which it continues with work that it has deferred.
         let mut turn = FuturesUnordered::new();
         let mut burst = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         let (mut round, mut round_at) = (std::pin::pin!(tokio::time::sleep(Duration::ZERO)), None);
         std::future::poll_fn(|context| {
             let shard = shard.lock();
-            // An idle thread sleeps until this task is woken for a request or a stream.
+            // The sweep timer is not polled while the shard is idle, so the thread sleeps until a request or a stream wakes this task.
             while !shard.pipeline.is_idle() && sweep.as_mut().poll(context).is_ready() {
-                // The shards on one thread share a wake-up.
+                // Sweeps are aligned to multiples of `SWEEP`, so that the shards on one thread share a wake-up.
                 let late = Duration::from_nanos((shard.member.now().as_nanos() % SWEEP.as_nanos()) as u64);
                 sweep.set(tokio::time::sleep(SWEEP - late));
                 shard.pipeline.sweep(&*shard.member, shard.member.config().request_timeout());
@@ -125,12 +125,12 @@ impl Shard {
         .await;
     }
 
-    /// Proposes an encoded request. The answer arrives once it is applied.
+    /// Proposes an encoded request. The receiver gets the outcome once the request is applied.
     pub(crate) fn propose(
         &self,
         wait: Wait,
         encode: impl FnOnce(RequestId) -> Result<Proposal, Error>,
-    ) -> Result<oneshot::Receiver<Answer>, Error> {
+    ) -> Result<oneshot::Receiver<ProposalResult>, Error> {
         let (waiter, receiver) = TaskWaiter::new(wait);
         self.pipeline.propose(&*self.member, waiter, encode)?;
         Ok(receiver)
@@ -159,20 +159,19 @@ impl Shard {
         self.pipeline.poll_stream(&*self.member, stream, context)
     }
 
-    /// From now on, the watchers of a stream are those of this user. Returns the keys that the user may read.
+    /// Assigns the watchers of a stream to this user, whose permissions apply from now on. Returns the keys that the user may read.
     pub(crate) fn set_watching_user(&self, stream: StreamId, identity: Identity) -> Readable {
         self.watch_rights.borrow_mut().set_user(self.member.auth(), stream, identity)
     }
 
-    /// Whether the user of a stream may read the keys of all its watchers. If that takes longer to find out, `waker` is woken
-    /// then.
+    /// Whether the user of a stream may read the keys of all its watchers. If the check needs several steps, this returns false, and `waker` is woken when the check is done.
     fn may_send(&self, stream: StreamId, waker: &Waker) -> bool {
         let (auth, mut rights) = (self.member.auth(), self.watch_rights.borrow_mut());
         let revision = || self.member.store().current_revision();
         rights.is_settled(auth) || self.hub(|hub| rights.may_send(auth, hub, stream, revision(), waker))
     }
 
-    /// Takes a step through the watchers of this thread, if users have changed.
+    /// After a change of users or roles, rechecks the next part of this shard's watchers, and cancels those that have lost their permission.
     fn end_revoked_watches(&self) {
         let (auth, mut rights) = (self.member.auth(), self.watch_rights.borrow_mut());
         if rights.has_more() {

@@ -43,7 +43,7 @@ fn trace(operation: &str, detail: &[(&str, String)], took: Duration, steps: &[St
     );
 }
 
-/// The slow steps as text.
+/// Describes the steps that lasted longer than their share of [`TRACED`].
 fn describe(steps: &[Step]) -> Vec<String> {
     let share = TRACED / u32::try_from(steps.len() + 1).unwrap_or(u32::MAX);
     let long = steps.iter().filter(|(_, took)| *took > share);
@@ -80,8 +80,7 @@ fn took_too_long(
     );
 }
 
-/// Logs a slow proposal that has begun at `began`: the time that it waited, and the time to apply it. `reply` is none
-/// if it was not applied.
+/// Logs a slow proposal that began at `began`, with the time that it waited and the time to apply it. `reply` is None if the proposal was not applied.
 pub(crate) fn proposed(
     data: &[u8],
     began: Duration,
@@ -108,11 +107,11 @@ pub(crate) fn proposed(
     let steps = match applying {
         Some(Applying { began: applied, took: applying }) => {
             let agreed = applied.saturating_sub(began);
-            let told = took.saturating_sub(agreed + applying);
+            let returning = took.saturating_sub(agreed + applying);
             vec![
                 ("process raft request", agreed),
                 ("apply the request", applying),
-                ("return the result", told),
+                ("return the result", returning),
             ]
         }
         None => vec![("process raft request", took)],
@@ -120,7 +119,7 @@ pub(crate) fn proposed(
     trace(operation, &detail, took, &steps);
 }
 
-/// The steps of a read. The first two have etcd's names; etcd splits the third.
+/// The names of the steps of a read. The first two are etcd's names, and the third covers several of etcd's steps.
 pub const READ_STEPS: [&str; 3] = [
     "agreement among raft nodes before linearized reading",
     "get authentication metadata",

@@ -1,4 +1,4 @@
-//! The files of received snapshots, and the threads that transfer snapshots and backups. [`controllers::snapshots`] has the design.
+//! The files of received snapshots, and the threads that stream snapshots to members, replicas and clients. [`controllers::snapshots`] has the design.
 
 mod pieces;
 pub(crate) mod save;
@@ -24,7 +24,7 @@ pub(crate) fn incoming_path(dir: &Path, index: Index) -> PathBuf {
     dir.join(snapshot::file_name(index))
 }
 
-/// The data in the message of that snapshot; empty if there was none.
+/// The member list that came in the Raft message of the snapshot at `index`. It is empty if the message had none.
 pub(crate) fn incoming_members(dir: &Path, index: Index) -> io::Result<Vec<u8>> {
     match fs::read(dir.join(snapshot::members_file_name(index))) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -32,8 +32,7 @@ pub(crate) fn incoming_members(dir: &Path, index: Index) -> io::Result<Vec<u8>> 
     }
 }
 
-/// Saves the data in the message of a snapshot, for an install that a crash interrupts. The file itself is durable
-/// already.
+/// Saves the member list from a snapshot's Raft message, so that a start can finish an install that a crash has interrupted. The snapshot file itself is already durable.
 pub(crate) fn keep_members(dir: &DataDir, index: Index, members: &[u8]) -> io::Result<()> {
     if members.is_empty() {
         return Ok(());
@@ -58,7 +57,7 @@ pub(crate) fn remove_incoming(member: &Member, index: Index) {
     let _ = member.backend().remove_kept(Some(index.0));
 }
 
-/// Starts to read the store into the page cache, beside a thread that exports it. That one reports any failure.
+/// Starts a thread that reads the database into the page cache, to speed up the thread that exports it. Errors are ignored, because the exporting thread reports them.
 fn read_ahead(member: &Member) {
     let backend = member.backend().clone();
     let _ = crate::spawn::thread("read-ahead", move || {
@@ -67,7 +66,7 @@ fn read_ahead(member: &Member) {
     });
 }
 
-/// Removes the files of an earlier process: received ones, and those for other members.
+/// Removes the snapshot files that are left over from before the restart, both received and outgoing ones.
 pub(crate) fn clean(dir: &DataDir) -> io::Result<()> {
     let endings = [OUTGOING, ".snap.db", ".snap.members", ".snap.new"];
     for name in dir.list(&dir.snapshots())? {

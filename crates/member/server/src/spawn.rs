@@ -33,10 +33,9 @@ pub(crate) fn blocking<T: Send + 'static>(
     async { Ok(*task.await?.downcast().expect("the work returns a `T`")) }
 }
 
-/// Returns the function that runs a read which waits for the disk. The first call decides how many threads the process has for that.
+/// Returns the function that spawns a read which has to wait for the disk. The first call sets the number of threads for such reads in this process.
 ///
-/// The allocator keeps about 2 MB for each of them. So all shards share them: the pool of a shard's runtime would start a further
-/// thread whenever a job arrives before the last one's thread is idle.
+/// The allocator keeps about 2 MB for each thread, so all shards share one pool. The pool of a shard's own runtime would start a further thread whenever a read arrives before the previous read's thread is idle.
 pub(crate) fn disk_reads(threads: usize) -> fn(service::BlockingJob) {
     static THREADS: OnceLock<Runtime> = OnceLock::new();
     THREADS.get_or_init(|| {

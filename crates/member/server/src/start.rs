@@ -1,54 +1,54 @@
-//! Takes the steps of a start that [`controllers::start`] decides, until the process can run.
+//! Prepares the data directory for a start. [`controllers::start`] chooses each step from the directory's contents, the flags and the result of the previous step. This module runs the steps, until the process can run as a member or as a replica.
 
 use std::pin::Pin;
 use std::time::Duration;
 
 use api::cairnpb::Promotion;
 use controllers::joining::removed;
-use controllers::start::{self, Answer, Directory, EtcdFolders, Flags, Step};
+use controllers::start::{self, StepResult, Directory, EtcdFolders, Flags, Step};
 use datadir::{
     Action, Condition, Contents, Data, DataDir, Listing, MemberState, Replacement, ReplicaStage as Stage,
 };
-use replica::Learned;
+use replica::LearnedPeers;
 
 use crate::bootstrap::own_backups::OwnBackups;
-use crate::bootstrap::{StartError, force_new_cluster, forgotten_force, mismatch, second_name, takeover};
+use crate::bootstrap::{StartError, force_new_cluster, forgotten_force, mismatch, db_hard_link, conversion};
 use crate::calls::members;
 use crate::config::{ClusterState, Config};
-use crate::duty_host::PeerClient;
+use crate::controller_host::PeerClient;
 use crate::replicas::directory;
 
 /// What a process runs as.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Role {
-    /// A member, with the promotion that has made it one.
+    /// A member, with its promotion if it was a replica before.
     Member(Option<Promotion>),
     /// A replica.
     Replica {
-        /// What it has learned about other processes.
-        learned: Learned,
-        /// Its machine was a member until the cluster moved.
+        /// The URLs of other processes that the replica has learned in earlier runs.
+        learned: LearnedPeers,
+        /// Whether this machine was a member until its cluster handed over.
         was_member: bool,
     },
 }
 
-/// A step that may wait for other machines without a limit.
+/// A step that may wait for other machines indefinitely.
 pub type Waiting<'a> = Pin<Box<dyn Future<Output = Result<(), StartError>> + Send + 'a>>;
 
-/// What a start needs of its program: ports, discovery and signals. The defaults suit one that names all members itself.
+/// What a start needs from the program that runs it: ports, discovery and signals. The default methods suit a program that lists all members in its settings.
 pub trait Launcher {
     /// Finds the cluster of a machine without data, and enters its members in `config`.
-    fn search(&mut self, config: &mut Config) -> Result<Answer, StartError> {
+    fn search(&mut self, config: &mut Config) -> Result<StepResult, StartError> {
         Ok(config.cluster_state.into())
     }
 
     /// Requests the repair. If it is granted, enters the members in `config`.
-    fn repair(&mut self, _config: &mut Config) -> Result<Answer, StartError> {
-        Ok(Answer::RepairBlocked)
+    fn repair(&mut self, _config: &mut Config) -> Result<StepResult, StartError> {
+        Ok(StepResult::RepairBlocked)
     }
 
-    /// Tries once to restore the newest backup, and pauses after a failure. Returns an answer only if there are no backups.
-    fn restore(&mut self, _config: &Config) -> Result<Option<Answer>, StartError> {
+    /// Tries once to restore the newest backup, and pauses after a failure. Returns `Some` only if there are no backups.
+    fn restore(&mut self, _config: &Config) -> Result<Option<StepResult>, StartError> {
         Err(StartError::Cluster(
             "an embedded member cannot restore a backup at startup; restore the data directory before you \
              start the member"
@@ -65,7 +65,7 @@ pub trait Launcher {
         ))
     }
 
-    /// Logs what the member waits for and why it founds no cluster beside its backups, and pauses.
+    /// Logs what the member waits for, and why the backups keep it from creating a cluster. Then pauses.
     fn await_backups(&mut self, _config: &Config, _what: &str, reason: &str) -> Result<(), StartError> {
         Err(StartError::Cluster(reason.to_owned()))
     }
@@ -75,12 +75,12 @@ pub trait Launcher {
         &[]
     }
 
-    /// Runs a step until it ends, or until the program is told to.
+    /// Runs a step until it finishes, or until the program gets a signal to exit.
     fn wait(&mut self, step: Waiting<'_>) -> Result<(), StartError> {
         members::wait(step).expect("the system can start a thread")
     }
 
-    /// Announces a step.
+    /// Called before each step.
     fn begin(&mut self, _step: Step) {}
 }
 
@@ -89,11 +89,11 @@ pub struct Embedded;
 
 impl Launcher for Embedded {}
 
-impl From<ClusterState> for Answer {
-    fn from(state: ClusterState) -> Answer {
+impl From<ClusterState> for StepResult {
+    fn from(state: ClusterState) -> StepResult {
         match state {
-            ClusterState::New => Answer::NoCluster,
-            ClusterState::Existing => Answer::Admitted,
+            ClusterState::New => StepResult::NoCluster,
+            ClusterState::Existing => StepResult::Admitted,
         }
     }
 }
@@ -103,24 +103,24 @@ impl From<ClusterState> for Answer {
 /// # Errors
 /// The directory does not fit the settings, the other machines refuse, or the disk has failed.
 pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role, StartError> {
-    takeover::recover(&config.dir())?;
+    conversion::recover(&config.dir())?;
     sync_names(&config.dir())?;
     let mut is_first_start = !contents(&config.dir())?.has_started();
-    // A search replaces this setting with its result.
+    // The flag is saved here, because a search overwrites `cluster_state` with its result.
     let is_existing = config.cluster_state == ClusterState::Existing;
-    let mut answer = None;
+    let mut result = None;
     let mut own_backups = OwnBackups::default();
     loop {
         let (found, state) = read(config)?;
-        let step = start::next_step(&found, Flags { is_existing, ..flags(config) }, answer.as_ref());
+        let step = start::next_step(&found, Flags { is_existing, ..flags(config) }, result.as_ref());
         if let Some(Err(denied)) = step.needs(flags(config)).map(|action| state.permits(action)) {
             return Err(mismatch::denied(&config.dir(), &denied));
         }
         let replica = || state.role.replica.clone().expect("only a replica takes this step");
         let predecessor = || found.predecessor.expect("only a removed member takes this step");
         launcher.begin(step);
-        if matches!(step, Step::Found | Step::Join | Step::Resume | Step::Follow) {
-            // An operator has decided, or the machine has found its cluster. Opening the member reports a disk that fails.
+        if matches!(step, Step::Bootstrap | Step::Join | Step::Resume | Step::Follow) {
+            // The process is about to run, so the record that blocks `--restore-if-empty` is obsolete. Errors are ignored, because opening the member reports a failing disk.
             let dir = config.dir();
             let _ = dir.update(|state| state.operations.held_restore = None);
             if is_first_start && config.directory_warning.is_none() {
@@ -129,79 +129,79 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
                     .and_then(|()| dir.update(|state| state.deployment.is_named_by_settings = true));
             }
         }
-        if matches!(step, Step::Found | Step::Join) && config.dir().create().is_ok() {
+        if matches!(step, Step::Bootstrap | Step::Join) && config.dir().create().is_ok() {
             removed::record_membership(&config.dir(), &config.duties.rejoin_token);
         }
         match step {
             Step::Repair => {
-                answer = Some(launcher.repair(config)?);
-                if answer == Some(Answer::Admitted) {
-                    // The record of a promotion was set aside with the data.
+                result = Some(launcher.repair(config)?);
+                if result == Some(StepResult::Admitted) {
+                    // The record of an earlier promotion was set aside with the data, so an outdated `--replica-of` is recorded again.
                     directory::keep_former_sources(config)?;
                 }
             }
-            Step::Search => answer = Some(launcher.search(config)?),
+            Step::Search => result = Some(launcher.search(config)?),
             Step::SearchWithData => {
                 let ports = share(launcher.peer_listeners());
                 launcher.wait(Box::pin(responding(&ports, directory::check_join(config, &replica()))))?;
-                answer = Some(launcher.search(config)?);
+                result = Some(launcher.search(config)?);
             }
             Step::SearchAsSuccessor => {
                 let peers = PeerClient::of(config);
-                answer =
+                result =
                     Some(match members::wait(removed::is_confirmed(&peers, &config.duties, predecessor())) {
                         Some(true) => launcher.search(config)?,
-                        _ => Answer::NoCluster,
+                        _ => StepResult::NoCluster,
                     });
             }
             Step::SetAside => set_aside(&config.dir(), predecessor())?,
-            Step::Restore => answer = launcher.restore(config)?,
+            Step::Restore => result = launcher.restore(config)?,
             Step::AwaitCluster => {
                 launcher.await_cluster(config)?;
-                answer = None;
+                result = None;
             }
             Step::ReadBackups => {
                 let ports = share(launcher.peer_listeners());
                 launcher.wait(Box::pin(responding(&ports, async {
-                    answer = Some(own_backups.check(config).await?);
+                    result = Some(own_backups.check(config).await?);
                     Ok(())
                 })))?;
             }
             Step::AwaitRestore | Step::AwaitBackups => {
-                match &answer {
-                    Some(Answer::OwnBackups(reason)) => {
+                match &result {
+                    Some(StepResult::OwnBackups(reason)) => {
                         launcher.await_backups(config, "a restore", reason)?
                     }
-                    Some(Answer::UnreadableBackups(error)) => {
+                    Some(StepResult::UnreadableBackups(error)) => {
                         launcher.await_backups(config, "the backups", &unreadable_backups(error))?;
                     }
                     _ => unreachable!("only these lead here"),
                 }
-                // Only `--join` can find something new, and a discovery service accepts a member once. A restore may be running.
+                // The search is repeated only with `--join`: it alone can find something new, and a discovery service accepts a member only once. There is no search while a restore is running.
                 let searches = !config.duties.join.is_empty() && !contents(&config.dir())?.is_restoring;
-                answer = (!searches).then_some(Answer::NoCluster);
+                result = (!searches).then_some(StepResult::NoCluster);
             }
             Step::CheckForceFlag => {
                 let ports = share(launcher.peer_listeners());
                 let forced_at = state.operations.forced_at.clone().unwrap_or_default();
                 launcher.wait(Box::pin(forgotten_force::check(config, forced_at, ports)))?;
-                answer =
-                    Some(if config.duties.is_force_ignored { Answer::Admitted } else { Answer::NoCluster });
+                result =
+                    Some(if config.duties.is_force_ignored { StepResult::Admitted } else { StepResult::NoCluster });
             }
             Step::Force => {
                 force_new_cluster::run(config, launcher.peer_listeners())?;
-                answer = Some(Answer::Forced);
+                result = Some(StepResult::Forced);
             }
             Step::Empty => {
-                second_name::empty(config)?;
+                db_hard_link::empty(config)?;
                 is_first_start = true;
-                // The scripts that have emptied the folders look for `snap/db` again.
+                // The scripts for etcd that have emptied the folders will look for `snap/db` again, so the hard link is needed.
                 config.is_named_etcd = true;
             }
-            Step::AdoptCopy => second_name::adopt_copy(config)?,
-            Step::TakeOver => takeover::take_over(config)?,
+            Step::AdoptCopy => db_hard_link::adopt_copy(config)?,
+            Step::Convert => conversion::take_over(config)?,
             Step::Fetch => {
-                let moved_to = if let Some(Answer::Moved(urls)) = &answer { &urls[..] } else { &[] };
+                let moved_to = if let Some(StepResult::Moved(urls)) = &result { &urls[..] } else { &[] };
                 let ports = share(launcher.peer_listeners());
                 launcher.wait(Box::pin(responding(
                     &ports,
@@ -211,12 +211,12 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
             Step::BeginLog => directory::begin_following(config, replica())?,
             Step::Promote => {
                 directory::promote(config, replica())?;
-                // The cluster has never had another member, and clients wait.
+                // The promoted replica elects itself at once: its cluster has never had another member, and clients are waiting.
                 config.duties.lone_start_delay = Duration::ZERO;
             }
             Step::JoinWithData => directory::join_with_data(config, &replica())?,
             Step::Retire => directory::retire(config)?,
-            Step::Found | Step::Join | Step::Resume => return Ok(as_member(config, &state)),
+            Step::Bootstrap | Step::Join | Step::Resume => return Ok(as_member(config, &state)),
             Step::Follow => {
                 return Ok(Role::Replica { learned: replica().learned, was_member: found.was_member });
             }
@@ -225,7 +225,7 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
     }
 }
 
-/// Makes the state durable on which this start acts. A process that was killed may have left its last change unsynced.
+/// Syncs the `member` directory, so that the state on which this start acts is durable. A process that was killed may have left its last change unsynced.
 fn sync_names(dir: &DataDir) -> Result<(), StartError> {
     if dir.list(dir.member())?.is_empty() || planted::is("killed-change-stays-unsynced") {
         return Ok(());
@@ -244,13 +244,12 @@ fn share(ports: &[tls::Listener]) -> Vec<tls::Listener> {
     ports.iter().filter_map(|port| port.share().ok()?).collect()
 }
 
-/// Runs a step that has nothing to say to other machines, and responds on the peer ports meanwhile. They treat that response as
-/// they treat silence.
+/// Runs `step`, and meanwhile responds on the peer ports that this process is not a member yet. Other machines treat that response like no response.
 pub async fn responding<T>(ports: &[tls::Listener], step: impl Future<Output = T>) -> T {
     let mut responders = tokio::task::JoinSet::new();
     for port in share(ports) {
         responders
-            .spawn(peer::answer_all(port, || r#"{"message":"this process is not a member yet"}"#.into()));
+            .spawn(peer::respond_to_all(port, || r#"{"message":"this process is not a member yet"}"#.into()));
     }
     step.await
 }
@@ -266,11 +265,11 @@ fn set_aside(dir: &DataDir, id: u64) -> Result<(), datadir::Error> {
     Ok(())
 }
 
-/// True if another start can overcome this error by a repair, which is then recorded.
+/// Whether a repair can overcome this error of a start. If it can, the repair is recorded, so that the next start requests it.
 pub fn repair_after(config: &Config, error: &StartError) -> bool {
     let found = || read(config).ok();
     match error {
-        // The log says whether it was removed for its repair.
+        // A member that was removed as a step of its own repair continues with that repair.
         StartError::Removed(_) => found().is_some_and(|(found, _)| found.is_repairing),
         _ => {
             let may_be_repaired = |(found, state): (Directory, MemberState)| {
@@ -286,7 +285,7 @@ pub fn repair_after(config: &Config, error: &StartError) -> bool {
 fn as_member(config: &mut Config, state: &MemberState) -> Role {
     let identity = &state.identity;
     if let Some(password) = &mut config.root_password {
-        password.has_founded = identity.began_empty || identity.log_id.is_some();
+        password.created_cluster = identity.began_empty || identity.log_id.is_some();
     }
     let promotion = match state.role.replica.as_ref().map(|record| &record.stage) {
         Some(&Stage::Promoted { is_planned, last_revision, first_revision, age, .. }) => {
@@ -301,7 +300,7 @@ fn as_member(config: &mut Config, state: &MemberState) -> Role {
             "this replica has been promoted to a member, so --replica-of is ignored; remove the flag"
         );
         if promotion.is_some() {
-            // These may be the machines of the source's cluster.
+            // `--join` is ignored too, because it may list the machines of the former source cluster.
             config.duties.join.clear();
         }
     }
@@ -331,7 +330,7 @@ fn read(config: &Config) -> Result<(Directory, MemberState), StartError> {
     let dir = config.dir();
     mismatch::check_is_directory(&dir)?;
     let state = dir.state()?;
-    // Every step depends on the role.
+    // A role that cannot be read is an error at once, because every step depends on the role.
     if let Err(denied) = state.permits(Action::Repair)
         && matches!(denied.condition, Condition::DamagedRole | Condition::Inaccessible)
     {
@@ -363,7 +362,7 @@ fn read(config: &Config) -> Result<(Directory, MemberState), StartError> {
     Ok((directory, state))
 }
 
-/// Lists a directory for a start. Only the database itself tells whether one without records was used.
+/// Lists a data directory for a start. If the file names leave open whether the database was ever used, this also checks whether it has applied entries.
 ///
 /// # Errors
 /// A directory cannot be read.

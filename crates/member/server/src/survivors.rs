@@ -1,4 +1,4 @@
-//! Finds the backups, members and replicas with which a forced start or a promotion compares its log. [`controllers::recovery`] compares.
+//! Finds the *survivors* of a disaster: the backups, members and replicas that may have newer entries than this process. A forced start or a promotion then compares its log with theirs ([`controllers::recovery`]).
 
 pub(crate) mod backups;
 
@@ -16,20 +16,20 @@ use replica::Link as _;
 use crate::bootstrap::StartError;
 use crate::calls::log;
 use crate::config::Config;
-use crate::duty_host::PeerClient;
+use crate::controller_host::PeerClient;
 
 /// A member or a replica that has not responded after so long counts as lost.
-const SILENCE: Duration = Duration::from_secs(5);
+const FIRST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The limit for each further request to what has responded.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout of each further request to a process that has already responded.
+const LATER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A timeline of the backups, a member or a replica that has responded.
 pub(crate) struct Found<'a> {
     reach: Reach,
-    /// It is the subject of a sentence.
+    /// The survivor's name, worded as the subject of a sentence.
     name: String,
-    /// How the operator continues with its data.
+    /// How the operator can continue with the survivor's data instead.
     advice: String,
     log: Log<'a>,
     has_leader: bool,
@@ -38,7 +38,7 @@ pub(crate) struct Found<'a> {
 enum Log<'a> {
     Saved(Box<SavedLog>),
     AtPeer(PeerClient<'a>, String),
-    /// The process has only shown how far it is.
+    /// The process has revealed only its revision or index. The string is the reason why it has not sent its log.
     Withheld(String),
 }
 
@@ -52,23 +52,22 @@ pub(crate) struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    /// The `timelines` of the backups, and the processes of this incarnation at these peer URLs, which it asks all at once.
+    /// Returns the `timelines` of the backups, and the processes of this incarnation at `urls`. All URLs are queried concurrently.
     pub(crate) async fn run(
         self,
         tail: &Tail,
         timelines: Vec<SavedLog>,
         urls: &BTreeSet<String>,
     ) -> Vec<Found<'a>> {
-        let mut questions = Vec::new();
+        let mut requests = Vec::new();
         for url in urls.iter().filter(|url| !self.config.duties.peer_urls.contains(url)) {
-            questions.push(self.ask(tail, url, Self::is_peer));
+            requests.push(self.query(tail, url, Self::is_peer));
         }
-        let processes = join_all(questions).await.into_iter().flatten();
+        let processes = join_all(requests).await.into_iter().flatten();
         timelines.into_iter().map(Found::of_timeline).chain(processes).collect()
     }
 
-    /// The same for the standbys, and also the processes at the addresses of the members, with whether they have a leader.
-    /// These count in any incarnation and with any ID: one may have been forced already, or be the original of this copy.
+    /// Like [`Search::run`] for the `standbys`. It also queries the processes at the URLs of the `members`, and checks whether they have a leader. Those count with any incarnation and any ID: such a process may have been forced already, or may be the member of which this directory is a copy.
     pub(crate) async fn for_forced_start(
         self,
         tail: &Tail,
@@ -77,31 +76,30 @@ impl<'a> Search<'a> {
         standbys: &BTreeSet<String>,
     ) -> Vec<Found<'a>> {
         let network = PeerClient::of(self.config);
-        let ask = async |url: &String| {
+        let query = async |url: &String| {
             let round = async {
-                // The operator has decided already.
+                // With `--force-new-cluster-drop-writes` a leader does not matter, because the operator has already decided.
                 !self.config.duties.force_new_cluster_drop_writes
-                    && members::has_quorum(&network, url, SILENCE).await
+                    && members::has_quorum(&network, url, FIRST_TIMEOUT).await
             };
             let is_counted = |search: Self, _, cluster_id, _| cluster_id == search.cluster_id;
-            let (found, has_leader) = tokio::join!(self.ask(tail, url, is_counted), round);
+            let (found, has_leader) = tokio::join!(self.query(tail, url, is_counted), round);
             found.map(|found| if has_leader { found.with_leader() } else { found })
         };
         let standbys = standbys - members;
         let (mut found, members) =
-            tokio::join!(self.run(tail, timelines, &standbys), join_all(members.iter().map(ask)));
+            tokio::join!(self.run(tail, timelines, &standbys), join_all(members.iter().map(query)));
         found.extend(members.into_iter().flatten());
         found
     }
 
-    /// A process that does not send its log, as without a common credential, still shows its revision or its index.
-    /// `counts` gets its ID, its cluster's ID and its incarnation.
-    async fn ask(self, tail: &Tail, url: &str, counts: fn(Self, u64, u64, u64) -> bool) -> Option<Found<'a>> {
+    /// Queries the process at `url`. A process that does not send its log, for example without a common credential, still reveals its revision or its index. `counts` decides from the process's ID, cluster ID and incarnation whether it is a survivor.
+    async fn query(self, tail: &Tail, url: &str, counts: fn(Self, u64, u64, u64) -> bool) -> Option<Found<'a>> {
         let network = PeerClient::of(self.config);
         let (log, member, greeting) = tokio::join!(
-            log::request(&network, url, None, SILENCE),
-            members::ask(&network, url, Signing::Unsigned, SILENCE),
-            network.send(url, replica::wire::Request::default(), SILENCE),
+            log::request(&network, url, None, FIRST_TIMEOUT),
+            members::query(&network, url, Signing::Unsigned, FIRST_TIMEOUT),
+            network.send(url, replica::wire::Request::default(), FIRST_TIMEOUT),
         );
         let force = "start that member with --force-new-cluster instead".to_owned();
         let promote = |url: &str| {
@@ -124,14 +122,14 @@ impl<'a> Search<'a> {
             }
             (Err(why), Some(member)) => {
                 let origin = self.config.dir().state().ok()?.identity.origin;
-                let cluster_id = member.known.cluster_id;
-                let revision = match member.standing {
+                let cluster_id = member.cluster_info.cluster_id;
+                let revision = match member.status {
                     Some(_) if member.origin.state != origin.state => return None,
-                    Some(standing) if !counts(self, standing.id, cluster_id, self.incarnation) => {
+                    Some(status) if !counts(self, status.id, cluster_id, self.incarnation) => {
                         return None;
                     }
-                    Some(standing) => standing.revision,
-                    None => hashes::revision_of_etcd(&network, url, self.cluster_id, PATIENCE).await?,
+                    Some(status) => status.revision,
+                    None => hashes::revision_of_etcd(&network, url, self.cluster_id, LATER_TIMEOUT).await?,
                 };
                 (cluster_id == self.cluster_id).then(|| Found {
                     reach: tail.reach_of_revision(revision),
@@ -154,7 +152,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// A member that is behind may not know of an incarnation that has just begun.
+    /// Whether another process belongs to this cluster and incarnation. Incarnation 0 matches any other, because a lagging member may not know that the first incarnation has begun.
     fn is_peer(self, id: u64, cluster_id: u64, incarnation: u64) -> bool {
         let is_same = incarnation == self.incarnation || incarnation.min(self.incarnation) == 0;
         id != self.id && cluster_id == self.cluster_id && is_same
@@ -177,19 +175,19 @@ impl Found<'_> {
         }
     }
 
-    /// The same member, whose cluster has shown that it has a leader.
+    /// Marks a member whose cluster has a leader, and changes the advice to match.
     fn with_leader(self) -> Self {
         let advice =
             "keep using its cluster, and add this machine to it with an empty data directory".to_owned();
         Found { has_leader: true, advice, ..self }
     }
 
-    /// Its name in messages.
+    /// The survivor's name in messages.
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
-    /// The peer URL from which its entries come; none for the backups.
+    /// The peer URL from which the survivor's entries come, or None if they do not come from a process.
     pub(crate) fn url(&self) -> Option<&str> {
         if let Log::AtPeer(_, url) = &self.log { Some(url) } else { None }
     }
@@ -214,14 +212,14 @@ impl Survivor for Found<'_> {
             Log::Saved(log) => log.read(after).await.map_err(|error| error.to_string()),
             Log::Withheld(why) => Err(why.clone()),
             Log::AtPeer(network, url) => {
-                let log = log::request(network, url, Some(after), PATIENCE).await;
+                let log = log::request(network, url, Some(after), LATER_TIMEOUT).await;
                 log.map_err(|error| error.to_string())?.entries_after(after)
             }
         }
     }
 }
 
-/// The explanation if writes have survived that the compared log cannot take. `flag` drops them.
+/// The message for newer writes that have survived, but cannot be appended to this process's log. `flag` is the flag that drops them.
 pub(crate) fn loss(found: &[Found<'_>], compared: &Compared, flag: &str) -> Option<String> {
     let (at, why) = compared.ahead.as_ref()?;
     let Found { name, advice, .. } = &found[*at];
@@ -231,7 +229,7 @@ pub(crate) fn loss(found: &[Found<'_>], compared: &Compared, flag: &str) -> Opti
     ))
 }
 
-/// Logs from where a log was continued, and to which revision.
+/// Logs from which survivors entries were fetched, and which revision they have led to.
 pub(crate) fn report(found: &[Found<'_>], compared: &Compared, revision: i64) {
     if !compared.taken_from.is_empty() {
         let from = Vec::from_iter(compared.taken_from.iter().map(|at| found[*at].name())).join(", ");
@@ -240,7 +238,7 @@ pub(crate) fn report(found: &[Found<'_>], compared: &Compared, revision: i64) {
     }
 }
 
-/// Runs a comparison from any thread. It applies entries, so it gets the stack for that, and it leaves a hanging share behind.
+/// Runs a comparison on a temporary thread and runtime, and blocks until it is done. The thread has a large stack, because the comparison applies entries. The runtime does not wait for reads that hang on a network file system.
 pub(crate) fn wait<T: Send, F: Future<Output = Result<T, StartError>>>(
     work: impl FnOnce() -> F + Send,
 ) -> Result<T, StartError> {

@@ -25,10 +25,9 @@ pub(crate) fn shuffles() -> bool {
     number("CAIRN_TEST_SHUFFLE").is_some()
 }
 
-/// Panics at the start of an optional duty, for as long as the file in `CAIRN_TEST_PANIC_FILE` exists. The crate `failpoints` imitates
-/// those of etcd, whose panics end the process.
-pub(crate) fn failpoint(duty: &str) {
+/// Panics at the start of an optional controller, for as long as the file in `CAIRN_TEST_PANIC_FILE` exists. The crate `failpoints` cannot do that: it imitates etcd's failpoints, whose panics stop the process.
+pub(crate) fn failpoint(controller: &str) {
     let is_set =
         std::env::var_os("CAIRN_TEST_PANIC_FILE").is_some_and(|file| std::fs::metadata(file).is_ok());
-    assert!(!is_set, "the failpoint of {duty}");
+    assert!(!is_set, "the failpoint of {controller}");
 }

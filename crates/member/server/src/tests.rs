@@ -8,7 +8,7 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use api::etcdserverpb::PutRequest;
-use engine::{Answer, Mail, RequestId};
+use engine::{ProposalResult, Mail, RequestId};
 use raft::{Proposal, ReadId};
 use tokio::sync::mpsc::unbounded_channel;
 
@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// A member with so many shards, whose mailboxes the tests read in place of runtime threads.
 fn config(directory: &Path, shards: usize) -> Config {
     Config {
-        duties: controllers::DutySettings {
+        duties: controllers::ControllerSettings {
             // A long tick interval: a tick also runs raft, and would hide an input that was left unhandled.
             heartbeat: Duration::from_secs(3_600),
             election_timeout: Duration::from_secs(36_000),
@@ -59,10 +59,9 @@ fn read_mail(member: &Member, shard: usize, mut enough: impl FnMut(&mut Mail) ->
     }
 }
 
-/// Each thread makes one request at a time and waits for its answer. If an input or an answer were left unhandled, the
-/// thread would wait for ever.
+/// Each thread makes one request at a time and waits for its response. If an input or a response were left unhandled, the thread would wait for ever.
 #[test]
-fn no_input_is_left_unhandled_and_no_answer_is_lost() {
+fn no_input_is_left_unhandled_and_no_response_is_lost() {
     const SHARDS: usize = 4;
     const ROUNDS: u64 = 2_000;
     let directory = tempfile::tempdir().unwrap();
@@ -87,9 +86,9 @@ fn no_input_is_left_unhandled_and_no_answer_is_lost() {
                     member.drive();
                     let (mut answered, mut confirmed) = (None, None);
                     read_mail(member, shard, |mail| {
-                        for (of, answer) in mail.answers.drain(..) {
+                        for (of, answer) in mail.results.drain(..) {
                             assert_eq!((of, answered), (id, None), "one answer to each request");
-                            answered = Some(matches!(answer, Answer::Applied(Ok(_), _)));
+                            answered = Some(matches!(answer, ProposalResult::Applied(Ok(_), _)));
                         }
                         for (of, result) in mail.reads.drain(..) {
                             assert_eq!((of, confirmed), (id.0, None), "one end of each round");
@@ -97,7 +96,7 @@ fn no_input_is_left_unhandled_and_no_answer_is_lost() {
                         }
                         answered.is_some() && confirmed.is_some()
                     });
-                    // Before there is a leader both fail, which is an answer too.
+                    // Before there is a leader both requests fail, which also counts as a response.
                     put += u64::from(answered == Some(true));
                 }
             });

@@ -10,66 +10,66 @@ use parking_lot::Mutex;
 
 use crate::member::Member;
 
-/// A write to the WAL is slow if it lasts longer with its sync, as for the problem `DiskSlow`.
+/// A write to the WAL counts as slow if it lasts longer than this, including its sync. The problem `DiskSlow` has the same limit.
 const SLOW_SYNC: Duration = Duration::from_millis(16);
 
 /// The threads whose CPU times are read. Every request passes one of them.
 const MAIN_THREADS: [&str; 6] = ["shard-0", "shard-1", "peers", "wal", "apply", "replica"];
 
-/// What the threads of a member have noted since the last measurement.
+/// The measurements that the threads of a member have recorded since [`measure_vitals`] last ran.
 #[derive(Default)]
 pub(crate) struct Vitals {
-    noted: Mutex<Noted>,
-    /// The last leader; 0 before the first.
+    measurements: Mutex<Measurements>,
+    /// The ID of the last known leader, or 0 before the first.
     leader: AtomicU64,
-    /// None before the first measurement.
+    /// The CPU times of the [`MAIN_THREADS`], or None before the first measurement.
     threads: Mutex<Option<Vec<ThreadTimes>>>,
 }
 
 #[derive(Default)]
-struct Noted {
+struct Measurements {
     syncs: i64,
     slow_syncs: i64,
     slow_sync_time: Duration,
-    /// The part of a running write's time that earlier measurements have counted.
+    /// The part of an unfinished write's duration that earlier measurements have already counted.
     counted_of_running: Duration,
-    /// By how much the clock thread has overslept. Unlike the scheduler's times, that includes pauses of the process or machine.
+    /// By how much the clock thread has overslept. Unlike the scheduler's times, this includes pauses of the whole process or machine.
     overslept: Duration,
     leader_changes: i64,
 }
 
 impl Vitals {
-    /// Notes a write to the WAL with its sync.
+    /// Records the duration of a write to the WAL, including its sync.
     pub(crate) fn synced(&self, took: Duration) {
-        let mut noted = self.noted.lock();
-        let counted = std::mem::take(&mut noted.counted_of_running);
-        noted.syncs += 1;
+        let mut measurements = self.measurements.lock();
+        let counted = std::mem::take(&mut measurements.counted_of_running);
+        measurements.syncs += 1;
         if took > SLOW_SYNC {
-            noted.slow_syncs += 1;
-            noted.slow_sync_time += took.saturating_sub(counted);
+            measurements.slow_syncs += 1;
+            measurements.slow_sync_time += took.saturating_sub(counted);
         }
     }
 
-    /// Notes that the clock thread has woken so much later than it has asked for.
+    /// Records that the clock thread has woken `late` after its timer was due.
     pub(crate) fn overslept(&self, late: Duration) {
-        self.noted.lock().overslept += late;
+        self.measurements.lock().overslept += late;
     }
 
-    /// Notes a leader. The first one after the start of the process is no change.
+    /// Records a new leader. The first leader after the start of the process does not count as a change.
     pub(crate) fn has_leader(&self, leader: u64) {
         let is_change = self.leader.swap(leader, Ordering::Relaxed) != 0;
-        self.noted.lock().leader_changes += i64::from(is_change);
+        self.measurements.lock().leader_changes += i64::from(is_change);
     }
 }
 
 /// Returns what has happened since the last call.
 pub fn measure_vitals(member: &Member) -> Activity {
-    let mut noted = member.vitals.noted.lock();
-    // A disk that hangs completes no sync.
+    let mut measurements = member.vitals.measurements.lock();
+    // An unfinished write counts too, because a disk that hangs completes no sync.
     let running = Some(member.leadership.wal_wait.waits(member.now())).filter(|time| *time > SLOW_SYNC);
-    let next = Noted { counted_of_running: running.unwrap_or_default(), ..Noted::default() };
-    let taken = std::mem::replace(&mut *noted, next);
-    drop(noted);
+    let next = Measurements { counted_of_running: running.unwrap_or_default(), ..Measurements::default() };
+    let taken = std::mem::replace(&mut *measurements, next);
+    drop(measurements);
     let hanging = running.unwrap_or_default().saturating_sub(taken.counted_of_running);
 
     let mut cpu_use = Duration::ZERO;
@@ -113,7 +113,7 @@ fn link(member: &Member, id: u64, peer: String) -> LinkActivity {
 /// The times for which a thread has run and has waited for a CPU. The wait includes the throttling by a cgroup's quota.
 struct ThreadTimes {
     schedstat: File,
-    /// At the last reading, in nanoseconds.
+    /// The run time and the wait time at the last reading, in nanoseconds.
     totals: [u64; 2],
 }
 
@@ -128,11 +128,11 @@ impl ThreadTimes {
             let mut times = ThreadTimes { schedstat, totals: [0; 2] };
             times.take().map(|_| times)
         };
-        // A process that embeds many members has these threads for each.
+        // The number is limited, because a process that embeds many members has these threads for each member.
         threads.filter_map(open).take(MAIN_THREADS.len()).collect()
     }
 
-    /// The two times since the last call.
+    /// The run time and the wait time since the last call.
     fn take(&mut self) -> Option<[Duration; 2]> {
         let mut text = [0; 80];
         let length = self.schedstat.read_at(&mut text, 0).ok()?;

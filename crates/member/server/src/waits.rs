@@ -1,11 +1,11 @@
-//! What a member waits for and only an operator can bring about, for `cairn status` and a metric.
+//! Lists the tasks of a member that are blocked until an operator acts, for `cairn status` and a metric.
 
 use api::cairnpb::Problem;
 use api::problems::Kind;
 
 use crate::member::Member;
 
-/// The [work that keeps failing](controllers::waits), and what the peer and backup threads wait for. Each text ends with the next step.
+/// One problem for each [task that keeps failing](controllers::waits), each recent panic, and each condition that blocks the peer or backup thread. Each message ends with the operator's next step.
 pub fn waits(member: &Member) -> Vec<Problem> {
     let mut waits = controllers::waits::current(member);
     let (cluster, unregistered) = (member.cluster(), member.scheduled_backups.status().unregistered);

@@ -1,4 +1,4 @@
-//! A watch stream in the hub of a shard.
+//! The handle of a client's watch stream. The watchers themselves are in the *hub* of a shard, which matches events against all watchers of that shard.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -9,7 +9,7 @@ use watch::{Frame, Hub, StreamId};
 use crate::member::Member;
 use crate::shard::{Shard, SharedShard};
 
-/// The watchers of a closed stream that are removed at a time.
+/// How many watchers of a closed stream are removed in one step.
 const WATCHERS_PER_STEP: usize = 256;
 
 /// A client's watch stream. It stays in the shard of the thread that opened it, and its watchers are removed when it is
@@ -38,8 +38,7 @@ impl WatchStream {
         self.shard.lock()
     }
 
-    /// Makes this user the one whose watchers the stream has, and returns the keys that the user may read. Watchers end
-    /// when it no longer covers their keys.
+    /// Assigns the stream's watchers to this user, and returns the keys that the user may read. A watcher is canceled when the user loses the permission for its keys.
     pub fn set_user(&self, identity: Identity) -> Readable {
         self.shard.lock().set_watching_user(self.id, identity)
     }
@@ -49,7 +48,7 @@ impl WatchStream {
         self.shard.lock().hub(|hub| f(hub, self.id, self.member.store().current_revision()))
     }
 
-    /// True if so many answers wait that no further request should be read.
+    /// True if so many responses are queued that no further request should be read.
     pub fn is_backed_up(&self) -> bool {
         self.shard.lock().hub(|hub| hub.is_backed_up(self.id))
     }
@@ -59,7 +58,7 @@ impl WatchStream {
         self.shard.lock().hub(|hub| hub.has_more(self.id))
     }
 
-    /// The next frame to send; `None` once the member stops, or serves no keys.
+    /// The next frame to send. Returns `None` once the member stops, or refuses requests for keys.
     pub fn poll_next(&self, context: &mut Context<'_>) -> Poll<Option<Frame>> {
         self.shard.lock().poll_stream(self.id, context)
     }
@@ -81,7 +80,7 @@ impl Drop for WatchStream {
     }
 }
 
-/// A stream that is closed when this is dropped.
+/// A stream whose watchers are being removed. Dropping it closes the stream in the hub.
 struct Closing {
     shard: SharedShard,
     id: StreamId,

@@ -153,7 +153,7 @@ fn a_token_is_valid_at_every_member() {
 }
 
 #[test]
-fn a_password_locks_a_cluster_with_data_only_through_a_founder() {
+fn only_an_initial_member_enforces_the_password_on_existing_data() {
     let directory = tempfile::tempdir().unwrap();
     let mut members = start_cluster_with(directory.path(), &["a"], config);
     members[0].put("k", "1").unwrap();

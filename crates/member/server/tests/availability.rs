@@ -71,11 +71,11 @@ fn a_recorded_loss_keeps_a_member_from_voting_until_the_others_have_a_quorum() {
         || members[0].member().peers().status().iter().map(|peer| peer.received_bytes).sum::<u64>();
     wait_until("b has asked for several votes", || received() > 400);
     assert!(members.iter().all(|running| running.member().raft().leader() == 0) && record.exists());
-    assert!(server::voting_obstacle(members[0].member()).unwrap().contains("has lost log entries"));
-    assert_eq!(server::voting_obstacle(members[1].member()), None);
+    assert!(server::withheld_vote_reason(members[0].member()).unwrap().contains("has lost log entries"));
+    assert_eq!(server::withheld_vote_reason(members[1].member()), None);
     members.push(restart(&setups[2]));
     wait_until("it has recovered", || {
-        !record.exists() && server::voting_obstacle(members[0].member()).is_none()
+        !record.exists() && server::withheld_vote_reason(members[0].member()).is_none()
     });
     ready(&members);
     stop_all(members);
@@ -153,7 +153,7 @@ fn a_refused_clone_stays_out_until_the_member_is_moved_to_it() {
 
     let dropped = || clone.member().peers().status().iter().map(|peer| peer.sent_failures).sum::<u64>();
     wait_until("it has tried to campaign", || dropped() >= 4);
-    assert!(server::voting_obstacle(clone.member()).unwrap().contains("refused as a copy"));
+    assert!(server::withheld_vote_reason(clone.member()).unwrap().contains("refused as a copy"));
     assert!(clone.member().peers().status().iter().all(|peer| peer.active_since.is_none()));
     wait_until("the member is moved", || {
         let urls = vec![place.url.clone()];

@@ -18,7 +18,7 @@ use service::leases::leaders_time_to_live;
 use service::renewals::{self, Renewed};
 
 #[test]
-fn all_members_return_the_same_answers() {
+fn all_members_return_the_same_responses() {
     let directory = tempfile::tempdir().unwrap();
     let members = start_cluster(directory.path(), &["a", "b", "c"]);
     let ids: Vec<u64> = members
@@ -146,7 +146,7 @@ fn a_leader_hands_over_to_the_follower_that_does_not_stop() {
 
 /// A leader asks all members for their versions before it sets the cluster's. Another one may have set a later one by then.
 #[test]
-fn what_a_leader_has_found_out_is_void_under_the_next() {
+fn a_proposal_bound_to_an_earlier_term_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let members = start_cluster(directory.path(), &["a", "b", "c"]);
     let version = |running: &RunningMember| running.member().cluster().version.clone();
@@ -438,7 +438,7 @@ fn a_removed_member_leaves_one_line_of_metrics() {
 /// The leader accepts one change of members at a time. Changes that other clients request through a follower at the
 /// same time are answered as soon as it is their turn.
 #[test]
-fn simultaneous_changes_of_members_are_all_answered() {
+fn concurrent_membership_changes_all_get_responses() {
     const ROUNDS: usize = 20;
     let directory = tempfile::tempdir().unwrap();
     let members = start_cluster(directory.path(), &["a", "b", "c"]);

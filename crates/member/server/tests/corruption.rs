@@ -133,7 +133,7 @@ fn wait_for_alarms(members: &[RunningMember], ids: &[u64]) {
 
 /// No entry has to be applied for that.
 #[test]
-fn a_member_with_another_revision_user_role_lease_or_member_list_is_found_within_seconds() {
+fn a_diverged_member_is_detected_within_seconds() {
     let changes: [fn(&Backend); 5] = [
         lose_newest_row,
         |store| {
@@ -177,7 +177,7 @@ fn a_member_with_another_revision_user_role_lease_or_member_list_is_found_within
 
 /// One of three members is down, so there is no majority, whether the damaged or the healthy member leads.
 #[test]
-fn the_alarm_names_member_0_until_a_majority_names_the_damaged_member_and_ends_with_its_removal() {
+fn the_alarm_names_member_0_until_a_majority_identifies_the_corrupt_member() {
     for leads in [0, 1] {
         let directory = tempfile::tempdir().unwrap();
         let setups = stopped_cluster(directory.path());
@@ -206,7 +206,7 @@ fn the_alarm_names_member_0_until_a_majority_names_the_damaged_member_and_ends_w
 
 /// No check has seen the difference before the new member needs a snapshot.
 #[test]
-fn data_that_are_in_dispute_are_not_copied_and_admit_no_member() {
+fn disputed_data_block_snapshots_and_new_members() {
     let directory = tempfile::tempdir().unwrap();
     let mut setups = stopped_cluster(directory.path());
     change_store(&setups[1], |store| store.delete_rows(vec![backend::row_key(2, 0)]));
@@ -250,16 +250,16 @@ fn without_an_alarm_only_a_member_that_a_majority_confirms_sends_a_snapshot() {
     ready(&members);
     let voters = members[0].member().cluster().voters();
     let third = voters.into_iter().find(|id| members.iter().all(|running| running.id() != *id)).unwrap();
-    let standing = |running: &RunningMember| controllers::corruption::standing(&**running.member());
+    let consistency_status = |running: &RunningMember| controllers::corruption::consistency_status(&**running.member());
     let may_send = |running: &RunningMember| {
         running.run(move |member| async move { may_send_snapshot(&*member, third).await })
     };
-    wait_until("the difference is known", || standing(&members[0]).is_in_doubt());
+    wait_until("the difference is known", || consistency_status(&members[0]).is_undecided());
     assert!(!may_send(&members[0]));
 
     members.push(start(&setups[2]));
     wait_until("a majority decides", || {
-        standing(&members[0]).is_confirmed && standing(&members[1]).is_outvoted
+        consistency_status(&members[0]).is_confirmed && consistency_status(&members[1]).is_diverged
     });
     assert_eq!([may_send(&members[0]), may_send(&members[1])], [true, false]);
     assert_eq!(alarms(&members[0]), [0_u64; 0]);
@@ -299,7 +299,7 @@ fn a_forced_new_cluster_ends_the_alarm_of_member_0() {
 }
 
 #[test]
-fn the_alarm_returns_after_a_disarm_and_ends_when_the_member_has_the_right_data() {
+fn a_disarmed_alarm_returns_until_the_data_are_correct() {
     let directory = tempfile::tempdir().unwrap();
     let setups = stopped_cluster(directory.path());
     let (store, copy) = (setups[2].config(&[]).backend_path(), directory.path().join("copy"));
@@ -350,7 +350,7 @@ fn a_compaction_to_revision_0_and_a_restart_raise_no_alarm() {
 
 /// The damage stops no request that does not need the damaged data.
 #[test]
-fn the_scrub_finds_damage_in_the_store_and_in_the_wal_that_no_request_reads() {
+fn the_scrub_finds_unread_damage_in_database_and_wal() {
     use std::os::unix::fs::FileExt as _;
     for name in ["member/cairn.redb", "member/wal/0000000000000000-0000000000000000.wal"] {
         let directory = tempfile::tempdir().unwrap();

@@ -35,7 +35,7 @@ fn post(running: &RunningMember, message: Message) -> u16 {
 /// Without a leader, any sender may be a new one. An entry that no member can read would stop this one when it is
 /// applied, so it is refused before it reaches the log.
 #[test]
-fn an_unreadable_entry_of_a_stranger_is_refused() {
+fn an_unreadable_entry_from_a_non_member_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let (places, mut listeners): (Vec<_>, Vec<_>) =
         ["a", "b", "c"].iter().map(|name| MemberSetup::new(directory.path(), name)).unzip();
@@ -56,7 +56,7 @@ fn an_unreadable_entry_of_a_stranger_is_refused() {
 }
 
 #[test]
-fn a_stranger_cannot_depose_a_leader() {
+fn a_non_member_cannot_depose_a_leader() {
     let directory = tempfile::tempdir().unwrap();
     let mut members = start_cluster(directory.path(), &["a"]);
     let running = members.remove(0);
@@ -71,7 +71,7 @@ fn a_stranger_cannot_depose_a_leader() {
 
 /// It would be applied without a user, so without any permission.
 #[test]
-fn a_stranger_cannot_propose_entries() {
+fn a_non_member_cannot_propose_entries() {
     let directory = tempfile::tempdir().unwrap();
     let running = start_cluster(directory.path(), &["a"]).remove(0);
     let own = NodeId(running.id());

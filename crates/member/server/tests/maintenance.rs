@@ -234,7 +234,7 @@ fn a_compaction_shrinks_the_file() {
 /// etcd's alert `etcdDatabaseQuotaLowSpace` fires while the file has over 95% of the quota. Deleting a fifth of the keys does not make
 /// the file sparse, and three hours of checks would last longer than the test waits.
 #[test]
-fn the_file_leaves_the_quota_as_soon_as_the_data_have() {
+fn the_file_shrinks_below_the_quota_once_the_data_do() {
     const QUOTA: u64 = 16 << 20;
     for (length, deleted_fifths) in [(300, 1), (10_000, 1), (10_000, 5)] {
         let directory = tempfile::tempdir().unwrap();

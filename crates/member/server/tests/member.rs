@@ -353,7 +353,7 @@ fn an_entry_of_a_later_version_stops_the_member_and_is_kept() {
 }
 
 #[test]
-fn one_directory_has_one_member() {
+fn a_data_directory_in_use_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let (failures, _failed) = unbounded_channel();
     let server = Server::start(config(directory.path()), failures).unwrap();

@@ -23,7 +23,7 @@ use http::{Request, Response, StatusCode};
 use parking_lot::Mutex;
 use peer::client::{self, ClientError};
 use raft::{Change, ChangeKind, ConfChange, Index, NodeId, Term};
-use server::{ChangeError, Config, DutySettings, Error, Member, Secret};
+use server::{ChangeError, Config, ControllerSettings, Error, Member, Secret};
 
 /// How much later than requested a timer of [`Staged`] fires.
 const LATE: Duration = Duration::from_micros(1);
@@ -98,7 +98,7 @@ impl LocalMember for Staged<'_> {
         LocalMember::engine(self.real)
     }
 
-    fn settings(&self) -> &DutySettings {
+    fn settings(&self) -> &ControllerSettings {
         &self.real.config().duties
     }
 
@@ -391,7 +391,7 @@ fn serve_version(listener: &TcpListener, version: &str) -> bool {
 
 /// The cluster is on its way down from 3.8, and its learner is the last member to be replaced.
 #[test]
-fn a_downgrade_ends_when_all_members_run_its_target_unless_the_check_is_disabled() {
+fn a_downgrade_finishes_at_its_target_version_unless_unchecked() {
     let directory = tempfile::tempdir().unwrap();
     let checking =
         |config, millis| with_duties(config, |duties| duties.downgrade_check = Duration::from_millis(millis));

@@ -5,7 +5,7 @@ use std::path::Path;
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
 use backend::{Backend, Storage};
-use controllers::corruption::standing;
+use controllers::corruption::consistency_status;
 
 use crate::support::{
     MemberSetup, RunningMember, elect, leader, restart, start_cluster, stop_all, wait_until, with_duties,
@@ -40,13 +40,13 @@ fn is_marked(setup: &MemberSetup) -> bool {
 }
 
 #[test]
-fn a_start_finds_an_old_difference_and_the_verdict_lasts_until_its_file_is_deleted() {
+fn divergence_found_at_start_persists_until_its_file_is_deleted() {
     let directory = tempfile::tempdir().unwrap();
     let setups = stopped_cluster(directory.path());
     // Without a majority, the wrong member may lead.
     let mut members = vec![restart(&setups[2]), restart(&setups[0])];
     elect(&members, 0);
-    wait_until("both know", || members.iter().all(|one| standing(&**one.member()).is_in_doubt()));
+    wait_until("both know", || members.iter().all(|one| consistency_status(&**one.member()).is_undecided()));
     assert!(members.iter().all(serves_keys));
 
     members.push(restart(&setups[1]));
@@ -76,7 +76,7 @@ fn an_alarm_alone_stops_no_reads() {
     let directory = tempfile::tempdir().unwrap();
     let members = start_cluster(directory.path(), &["a", "b", "c"]);
     let named = &members[0];
-    wait_until("the start is compared", || members.iter().all(|one| standing(&**one.member()).is_confirmed));
+    wait_until("the start is compared", || members.iter().all(|one| consistency_status(&**one.member()).is_confirmed));
     let hashes = || named.member().metrics().hash_rev.get_sample_count();
     let (before, action, alarm) = (hashes(), AlarmAction::Activate.into(), AlarmType::Corrupt.into());
     let request = AlarmRequest { member_id: named.id(), action, alarm };

@@ -102,7 +102,7 @@ fn each_combination_of_files_has_its_recorded_decisions() {
     testkit::output(Command::new("cp").arg("-R").args([&setup.data_dir, &original]));
 
     let forced = || with_duties(setup.config(&[]), |duties| duties.force_new_cluster = true);
-    let default_urls = server::DutySettings::default().peer_urls;
+    let default_urls = server::ControllerSettings::default().peer_urls;
     let look = || Config {
         peer_ports: vec![1],
         ..with_duties(forced(), |it| it.peer_urls.clone_from(&default_urls))

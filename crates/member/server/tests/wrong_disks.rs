@@ -115,7 +115,7 @@ fn the_disk_of_an_earlier_cluster_stops_only_its_own_member() {
         replace_directory(&setups[0], &image);
         let (foreign, b) = (restart(&setups[0]), restart(&setups[1]));
         wait_until("both say why they elect no leader", || {
-            [&foreign, &b].iter().all(|running| server::voting_obstacle(running.member()).is_some())
+            [&foreign, &b].iter().all(|running| server::withheld_vote_reason(running.member()).is_some())
         });
         let majority = vec![b, restart(&setups[2])];
         expect_damage(foreign, "a majority of the voting members has a different cluster history");
@@ -140,7 +140,7 @@ fn an_emptied_member_does_not_elect_one_that_lags() {
     let (emptied, lagging) = (start_emptied(&setups[1], &setups), restart(&setups[2]));
     let failures = || lagging.member().peers().status().iter().map(|peer| peer.sent_failures).sum::<u64>();
     wait_until("c has asked for votes", || {
-        failures() >= 4 && server::voting_obstacle(lagging.member()).is_some()
+        failures() >= 4 && server::withheld_vote_reason(lagging.member()).is_some()
     });
     assert_eq!(lagging.member().raft().leader(), 0);
     let complete = restart(&setups[0]);

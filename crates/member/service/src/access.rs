@@ -1,13 +1,10 @@
 //! Identifies the caller of a request, and checks its permissions.
 //!
-//! [`admit`] checks only what the method's row requires: a user, or the role `root`. The keys of a request are checked later.
+//! [`admit`] checks only what the method's [`Requirement`] demands: any user, or the role `root`. The keys of a request are checked later.
 //!
-//! A write carries its user's name, and the auth revision at which its member identified the user. Where it is applied,
-//! `apply::permission` lists everything that it needs: each key and range of each comparison and operation, in both branches, and
-//! the keys of each lease that it names. The first unmet need rejects it on every member, and so does an older auth revision.
+//! A write carries its user's name, and the auth revision at which its member identified the user. When the write is applied, `apply::permission` lists everything that it needs: each key and range of each comparison and operation, in both branches, and the keys of each lease that it names. The first missing permission rejects it on every member, and so does an older auth revision.
 //!
-//! A read is checked against the same lists, after its read round and again after reading ([`Reader`]). Each member decides by itself
-//! which signed tokens have expired. That decides who may start a call, and never what an entry does.
+//! A read is checked against the same lists, after its read round and again after reading ([`Reader`]). Each member decides by itself which signed tokens have expired. Expiry therefore decides only who may start a call, and never what an entry does.
 
 use api::key_range::KeyRange;
 use api::tenants::compaction_counter;
@@ -49,15 +46,13 @@ pub async fn admit(host: &impl ServiceHost, call: &Call) -> Result<(), Error> {
     Ok(())
 }
 
-/// Whether the caller must be checked against the cluster's current users, and not those that this member has applied. Requests
-/// for keys need not wait: writes are checked where they are applied, and reads after their read round.
+/// Whether admission needs a read round, so that the caller is checked against the cluster's current users and not a stale copy. Requests for keys need none here: writes are checked when they are applied, and reads after their own read round.
 fn needs_current_users(host: &impl ServiceHost, method: Method) -> bool {
     match method.requirement() {
         _ if method.skips_auth_wait() => false,
-        // Authentication may have been enabled since. Snapshots, hashes and diffs also rely on this round to
-        // see every acknowledged write.
+        // The round runs even if authentication seems disabled, since this member may lag. Snapshots, hashes and diffs also rely on this round to see every acknowledged write.
         Requirement::Root => true,
-        // It has no read round of its own, so that it also works without a leader.
+        // `Browse` has no read round of its own, so that it also works without a leader. It relies on this one, which gives up if there is no leader.
         Requirement::User if method == Method::Browse => true,
         Requirement::User => host.shared().auth.is_enabled(),
         Requirement::Open | Requirement::PerRequest => {
@@ -66,18 +61,17 @@ fn needs_current_users(host: &impl ServiceHost, method: Method) -> bool {
     }
 }
 
-/// Waits until this member can know a token. The member that issued it may have applied more of the log.
+/// If the token is newer than this member's state, waits for a read round. The member that issued the token may have applied more of the log.
 pub async fn await_token(host: &impl ServiceHost, credentials: &Credentials) {
     let Some(token) = credentials.token.as_ref() else { return };
     let tokens = &host.service().settings.auth_token;
     if tokens.is_ahead(&host.shared().auth, token, host.status().applied(), host.now()) {
-        // One round covers all tokens issued so far, so an invented index cannot delay the call. Without a leader the token is
-        // unknown.
+        // One round covers all tokens issued so far, so a forged index in a token cannot delay the call any longer. If the round fails, the token is later refused as unknown.
         let _ = host.read_index().await;
     }
 }
 
-/// The user of these credentials. It is anonymous while authentication is disabled.
+/// Returns the user of these credentials. The caller is anonymous while authentication is disabled.
 pub fn authenticate(host: &impl ServiceHost, credentials: &Credentials) -> Result<Caller, auth::Error> {
     let (auth, settings) = (&host.shared().auth, &host.service().settings);
     if !auth.is_enabled() {
@@ -85,8 +79,8 @@ pub fn authenticate(host: &impl ServiceHost, credentials: &Credentials) -> Resul
     }
     match (&credentials.token, &credentials.common_name) {
         (Some(token), _) => match settings.auth_token.caller(auth, token, host.now()) {
-            // A signed token from before a change of its user's password.
-            Some(caller) if auth.has_ended(&caller) => Err(auth::Error::OldRevision),
+            // A signed token is revoked if it was issued before its user's password changed.
+            Some(caller) if auth.is_revoked(&caller) => Err(auth::Error::OldRevision),
             Some(caller) => Ok(caller),
             None => {
                 tracing::warn!("invalid auth token");
@@ -117,7 +111,7 @@ pub fn is_root(host: &impl ServiceHost, call: &Call) -> bool {
     caller(host, call).is_ok_and(|caller| allow(host, &caller, &[Need::Root]).is_ok())
 }
 
-/// The lasting identity of a caller, for a call that may outlive its token.
+/// Identifies the caller once, for a call that may outlive its token.
 pub fn identify(host: &impl ServiceHost, call: &Call) -> Result<Identity, auth::Error> {
     let credentials = &call.credentials;
     let identity =
@@ -131,8 +125,7 @@ pub(crate) fn allow(host: &impl ServiceHost, caller: &Caller, needs: &[Need<'_>]
     permission::check(&host.shared().auth, &host.shared().lessor, caller, needs)
 }
 
-/// Checks the permissions of a write before a limit that depends on stored keys, whose refusal would reveal them. The check in the
-/// log still decides whether the write is applied.
+/// Checks the permissions of a write early. Call it before enforcing a limit that depends on stored keys, because that refusal would reveal something about the keys. The check at apply time still decides whether the write takes effect.
 pub(crate) async fn allow_before_limit(
     host: &impl ServiceHost,
     call: &Call,
@@ -146,7 +139,7 @@ pub(crate) async fn allow_before_limit(
     Ok(())
 }
 
-/// Checks that a caller may compact: it has the role `root`, or a tenant with a floor of its own.
+/// Checks that a caller may compact. A tenant's user, who only raises its own floor, needs write permission for the tenant's compaction counter. All others need the role `root`.
 pub(crate) fn allow_compaction(
     host: &impl ServiceHost,
     cluster: &apply::Cluster,
@@ -162,7 +155,7 @@ pub(crate) fn allow_compaction(
 
 /// Checks that there is a user, if authentication is enabled.
 pub(crate) fn require_user(host: &impl ServiceHost, caller: &Caller) -> Result<(), auth::Error> {
-    if host.shared().auth.is_enabled() && caller.is_nobody() { Err(auth::Error::UserEmpty) } else { Ok(()) }
+    if host.shared().auth.is_enabled() && caller.is_anonymous() { Err(auth::Error::UserEmpty) } else { Ok(()) }
 }
 
 /// Checks that the token of a request that another member has forwarded belongs to a user with the role `root`.
@@ -172,8 +165,7 @@ pub async fn require_root(host: &impl ServiceHost, token: Option<&str>) -> Resul
     allow(host, &authenticate(host, &credentials)?, &[Need::Root])
 }
 
-/// Checks that the caller has the role `root`, by the users that this process has. A login needs a quorum, so the caller may
-/// send its password instead of a token.
+/// Checks that the caller has the role `root`, according to this process's copy of the users. A login needs a quorum, so the caller may send its password instead of a token.
 pub async fn require_root_locally(
     host: &impl ServiceHost,
     call: &Call,
@@ -193,7 +185,7 @@ pub async fn require_root_locally(
 pub struct Reader(pub(crate) Caller);
 
 impl Reader {
-    /// The caller, if all of `needs` is permitted.
+    /// Identifies the caller, and checks that it has all permissions in `needs`.
     pub fn of(host: &impl ServiceHost, call: &Call, needs: &[Need<'_>]) -> Result<Self, Error> {
         let caller = caller(host, call)?;
         allow(host, &caller, needs)?;
@@ -233,7 +225,7 @@ impl Reader {
     }
 }
 
-/// The caller of a long stream. The stream ends when the caller loses its right, and ignores other changes of users.
+/// The caller of a long-lived stream. The stream is closed when the caller loses the permission that it needs, and is not affected by other changes of users.
 pub struct LongCall {
     identity: Identity,
     right: Right,
@@ -241,7 +233,7 @@ pub struct LongCall {
     seen: u64,
 }
 
-/// What a long stream needs.
+/// The permission that a long-lived stream needs.
 pub enum Right {
     /// The role `root`.
     Root,
@@ -250,7 +242,7 @@ pub enum Right {
 }
 
 impl LongCall {
-    /// The caller, if it has the right.
+    /// Identifies the caller, and checks that it has the permission `right`.
     pub fn of(host: &impl ServiceHost, call: &Call, right: Right) -> Result<Self, Error> {
         let seen = host.shared().auth.changes();
         let call = Self { identity: identify(host, call)?, right, seen };
@@ -266,7 +258,7 @@ impl LongCall {
         allow(host, &host.shared().auth.read(|store| store.caller(&self.identity))?, &[need])
     }
 
-    /// Checks the right again if users or roles have changed.
+    /// Checks the permission again if users or roles have changed.
     pub fn check_again(&mut self, host: &impl ServiceHost) -> Result<(), Error> {
         let changes = host.shared().auth.changes();
         if self.seen != changes {

@@ -20,24 +20,24 @@ use crate::{CallTimes, CallerLink, RequestEvent};
 pub struct Call {
     /// The RPC.
     pub method: Method,
-    /// Who calls. Credentials are checked at each use, since a token may expire during a call.
+    /// The client's credentials. They are checked at each use, since a token may expire during a call.
     pub credentials: Credentials,
     /// When the client stops waiting, on the host's clock. The transport cancels the call then by dropping its future,
     /// unless [`CallDetails::must_finish`] is set.
     pub deadline: Option<Duration>,
-    /// Set if the call may continue after it is canceled.
+    /// Set if the call's work may continue after the client has canceled. The work learns of the cancellation through this link.
     pub link: Option<CallerLink>,
     /// None for calls that are not recorded.
     pub observer: Option<Arc<dyn CallObserver>>,
-    /// The memory of a long request. A write keeps it until it is applied.
+    /// The memory that the transport has reserved for a long request. A write keeps it until it is applied.
     pub memory: Option<RequestMemory>,
-    /// Whether a response that is sent in pieces is sent twice, so that the JSON gateway can measure its text first.
+    /// Whether a response that is sent in pieces is produced twice. The JSON gateway uses the first pass, the preview, to measure the length of its text.
     pub wants_previews: bool,
-    /// Whether it has the metadata [`api::tenants::KEPT_HISTORY_HEADER`].
+    /// Whether the call has the metadata [`api::tenants::KEPT_HISTORY_HEADER`], which requests access to the history below the caller's floor.
     pub wants_kept_history: bool,
-    /// Whether it has the metadata [`api::confirmation::HEADER`].
+    /// Whether the call has the metadata [`api::confirmation::HEADER`], which requests a quorum's confirmation that this member is up to date.
     pub wants_confirmation: bool,
-    /// Whether it has the metadata [`api::DIFFERING_DATA_HEADER`].
+    /// Whether the call has the metadata [`api::DIFFERING_DATA_HEADER`], which requests a snapshot even if this member's data has diverged.
     pub accepts_differing_data: bool,
     /// Set for the requests inside a lock or an election, whose client is identified once: it may wait longer than its token lives.
     pub(crate) identity: Option<Identity>,
@@ -70,16 +70,16 @@ pub trait CallObserver: Send + Sync {
     /// Whether there is an access log, so that expensive details are needed.
     fn is_logged(&self) -> bool;
 
-    /// The client's connection and name, by which the memory budget takes turns.
+    /// The client's connection and user name, by which the budget shares memory and turns between clients.
     fn client(&self) -> (Connection, String);
 
     /// The client's address. None on a Unix socket.
     fn address(&self) -> Option<SocketAddr>;
 
-    /// A lock or an election has created this revision for the client.
+    /// Reports a revision that a lock or an election has created on behalf of the client.
     fn wrote(&self, revision: i64);
 
-    /// A step has ended. `is_nested` is true for the requests inside a lock or an election.
+    /// Reports a finished step of the call. `is_nested` is true for the requests inside a lock or an election.
     fn observe(&self, event: &RequestEvent<'_>, is_nested: bool);
 }
 
@@ -90,7 +90,7 @@ pub struct CallDetails {
     pub user: String,
     /// The operations on keys, in order.
     pub operations: SmallVec<[KeyOperation; 1]>,
-    /// The keys that the request names. The access log has them if there are no `operations`.
+    /// The keys that the request mentions. The access log shows them if there are no `operations`.
     pub named: Box<[KeyOperation]>,
     /// The bytes of keys and values that were sent or returned.
     pub bytes: usize,
@@ -102,20 +102,20 @@ pub struct CallDetails {
     pub request: String,
     /// Whether a method that can write has only read.
     pub only_read: bool,
-    /// The call has begun work that its cancellation would not end, so the transport must run it to its end.
+    /// Whether the call has begun work that cancellation would not stop. The transport must then run the call to completion.
     pub must_finish: bool,
-    /// Whether it is a range with a limit.
+    /// Whether the call is a range with a limit.
     pub is_paged: bool,
-    /// Where its time has gone.
+    /// What the call has waited for.
     pub times: CallTimes,
-    /// The state of its response.
+    /// How far the response has been sent.
     pub sending: Sending,
 }
 
-/// The state of a response that is read while it is sent. Its call lasts until the client has taken the last piece.
+/// The state of a response that is read while it is sent. The call lasts until the client has received the last piece.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Sending {
-    /// The response is handed over in one piece.
+    /// The response is passed to the transport in one piece.
     #[default]
     AtOnce,
     /// Pieces are left. A call that ends in this state was canceled.
@@ -144,12 +144,12 @@ impl Call {
         }
     }
 
-    /// The observer, except inside a lock or an election: waiting takes many reads, so those record only their writes.
+    /// The observer, or `None` for a request inside a lock or an election. Waiting for a lock makes many reads, so only the writes of such calls are recorded, by `locks`.
     pub(crate) fn direct_observer(&self) -> Option<&dyn CallObserver> {
         self.observer.as_deref().filter(|_| self.identity.is_none())
     }
 
-    /// The client's address, for the server log. That of a Unix socket is `@`, as in Go.
+    /// The client's address, for the server log. For a Unix socket it is `@`, as in Go.
     pub fn remote(&self) -> String {
         let address = self.observer.as_ref().and_then(|observer| observer.address());
         address.map_or("@".to_owned(), |address| address.to_string())

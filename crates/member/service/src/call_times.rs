@@ -1,4 +1,4 @@
-//! Where the time of a call goes. A call that does not wait reads no clock for this.
+//! Measures what a call waits for. A call that does not wait reads no clock for this.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -10,24 +10,24 @@ use crate::CallObserver;
 /// What a call has waited for so far.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CallTimes {
-    /// For memory or a turn.
+    /// The wait for memory or for a turn.
     pub turn: Duration,
-    /// For a flush, or for rows that no cache has.
+    /// The wait for a flush, or for rows that are not cached.
     pub disk: Duration,
-    /// For its client to take a long response.
+    /// The wait for the client to receive a long response.
     pub client: Duration,
-    /// Whether a tenant's limit has delayed it.
+    /// Whether a tenant's limit has delayed the call.
     pub is_throttled: bool,
-    /// When it began to wait for the quorum and when that ended, on the host's clock. None until its read or write is over.
+    /// When the wait for the quorum began and ended, on the host's clock. `None` until the call's read or write has finished.
     pub quorum: Option<(Duration, Duration)>,
-    /// Whether it has proposed an entry.
+    /// Whether the call has proposed an entry.
     pub has_proposed: bool,
 }
 
 /// Selects one of the waits in [`CallTimes`].
 pub(crate) type WaitKind = fn(&mut CallTimes) -> &mut Duration;
 
-/// A wait of a call, which is recorded when this is dropped. So a canceled call has its last wait too.
+/// A guard that adds its lifetime to one of the call's waits when it is dropped. So the last wait of a canceled call is recorded too.
 pub struct TimedWait {
     observer: Arc<dyn CallObserver>,
     kind: WaitKind,

@@ -8,7 +8,7 @@ use apply::Body;
 use apply::permission::Need;
 
 use crate::consensus::execute;
-use crate::{Call, Error, ServiceHost, access, beside_etcd, flow, header};
+use crate::{Call, Error, ServiceHost, access, mixed_cluster, flow, header};
 
 /// `Cluster/MemberList`.
 pub async fn member_list(
@@ -20,12 +20,12 @@ pub async fn member_list(
     if request.linearizable {
         host.read_index().await?;
     }
-    // After the read round, since the user may be new.
+    // The user is checked after the read round, since it may have been created just now.
     access::require_user(host, &access::caller(host, call)?)?;
-    // A client may replace its endpoints by this list. It keeps a replica, and has the members if that fails.
+    // A client may replace its endpoints by this list. So a replica lists itself first, to keep the client, and then the members as a fallback.
     let cluster = host.shared().cluster.get();
     let members = host.as_replica().into_iter().chain(cluster.members.values().map(Member::from)).collect();
-    // As in etcd, without a revision: members are not part of the key space.
+    // As in etcd, the header has no revision, since members are not part of the key space.
     Ok(MemberListResponse { header: Some(ResponseHeader { revision: 0, ..header(host, 0) }), members })
 }
 
@@ -40,7 +40,7 @@ pub async fn alarm(
     call.record(|details| details.only_read = only_read);
     if !only_read {
         access::allow(host, &access::caller(host, call)?, &[Need::Root])?;
-        beside_etcd::check_alarm(host, &request)?;
+        mixed_cluster::check_alarm(host, &request)?;
     }
     match execute(host, call, request).await? {
         (header, Body::Alarm(response)) => Ok(AlarmResponse { header: Some(header), ..response }),

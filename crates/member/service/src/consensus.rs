@@ -8,13 +8,13 @@ use api::raft_request::{self, Command};
 use api::raftpb::{ConfChange, ConfChangeType};
 use apply::{Body, Rejection, Reply};
 use auth::Caller;
-use engine::{Answer, Applying, MAX_GAP};
+use engine::{ProposalResult, Applying, MAX_GAP};
 use prost::Message as _;
 use raft::{Change, ChangeKind, EntryKind, Proposal, Term};
 use tokio::sync::oneshot;
 
 use crate::flow::Reads;
-use crate::{Call, CallerLink, Error, RequestEvent, ServiceHost, Wait, access, beside_etcd, header};
+use crate::{Call, CallerLink, Error, RequestEvent, ServiceHost, Wait, access, mixed_cluster, header};
 
 /// The interval at which [`catch_up`] checks whether there is a leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -25,11 +25,11 @@ pub type Outcome = Result<Reply, Rejection>;
 /// How a command is proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposalMode {
-    /// It fails after the request timeout, with an unknown outcome.
+    /// The proposal fails after the request timeout, with an unknown outcome.
     Normal,
-    /// It enters the log only in this term. For a decision of that term's leader, which a successor may have overtaken.
+    /// The proposal enters the log only in this term. Use it for a decision of that term's leader, which a later leader may have made obsolete.
     InTerm(Term),
-    /// It waits until the outcome is known. For a command that must be undone if its client has gone.
+    /// The proposal ignores the request timeout, and waits until its outcome is known. Use it for a command that must be undone if its client has disconnected.
     UntilKnown,
 }
 
@@ -66,12 +66,12 @@ pub async fn propose_change(
         ChangeKind::UpdateNode => ConfChangeType::ConfChangeUpdateNode,
         ChangeKind::AddLearnerNode => ConfChangeType::ConfChangeAddLearnerNode,
     };
-    let answer = host.submit_entry(Wait::default(), |id| {
+    let receiver = host.submit_entry(Wait::default(), |id| {
         let (node_id, context) = (Some(change.node.0), (!context.is_empty()).then(|| context.into()));
         let data = ConfChange { id: Some(id.0), r#type: Some(kind.into()), node_id, context }.encode_to_vec();
         Ok(Proposal { id: id.0, kind: EntryKind::ConfChange, data: data.into(), only_in })
     })?;
-    let (outcome, _) = applied(host, answer).await?;
+    let (outcome, _) = applied(host, receiver).await?;
     Ok(outcome.map(|reply| match reply.body {
         Body::Members(members) => members,
         _ => Vec::new(),
@@ -119,7 +119,7 @@ pub(crate) async fn catch_up(host: &impl ServiceHost) -> Result<(), engine::Erro
     clock::race(caught_up, leaderless).await
 }
 
-/// A cluster that has handed over to a replica no longer has the newest keys and leases.
+/// Fails if the cluster has handed over to a promoted replica, because it then no longer has the newest keys and leases.
 pub(crate) fn check_not_handed_over(host: &impl ServiceHost) -> Result<(), Error> {
     if has_handed_over(host) { Err(Rejection::Fenced.into()) } else { Ok(()) }
 }
@@ -136,10 +136,10 @@ pub(crate) async fn execute<C: Command>(
 ) -> Result<(ResponseHeader, Body), Error> {
     let began = host.now();
     let caller = access::caller(host, call)?;
-    beside_etcd::check_name(host, &caller.user)?;
-    if beside_etcd::skips_permissions(host) {
+    mixed_cluster::check_name(host, &caller.user)?;
+    if mixed_cluster::skips_permissions(host) {
         let header = RequestHeader { id: 1, username: caller.user.clone(), auth_revision: caller.revision };
-        Box::pin(beside_etcd::check_entry(host, raft_request::encode_as(&header, &command))).await?;
+        Box::pin(mixed_cluster::check_entry(host, raft_request::encode_as(&header, &command))).await?;
     }
     let mut entry = Arc::default();
     let outcome =
@@ -157,7 +157,7 @@ pub(crate) async fn execute<C: Command>(
     reply.map(|reply| (header(host, reply.revision), reply.body))
 }
 
-/// As [`propose`], and also returns when the entry was applied. Leaves the encoded command in `entry`, for logs and traces. The command enters no log once `link` is abandoned.
+/// Like [`propose`], but also returns the time at which the entry was applied. Stores the encoded command in `entry`, for logs and traces. Once `link` is abandoned, the command is not added to any log.
 pub(crate) async fn propose_entry<C: Command>(
     host: &impl ServiceHost,
     caller: &Caller,
@@ -168,10 +168,10 @@ pub(crate) async fn propose_entry<C: Command>(
 ) -> Result<(Outcome, Option<Applying>), engine::Error> {
     let began = host.now();
     let submitted = submit(host, caller, &command, mode, link, entry);
-    // A large value is not kept twice.
+    // The command is encoded now. Dropping it avoids holding a large value twice during the wait.
     drop(command);
     let outcome = match submitted {
-        Ok(answer) => applied(host, answer).await,
+        Ok(receiver) => applied(host, receiver).await,
         Err(error) => Err(error),
     };
     if mode != ProposalMode::UntilKnown {
@@ -187,7 +187,7 @@ fn submit(
     mode: ProposalMode,
     link: Option<&CallerLink>,
     entry: &mut Arc<[u8]>,
-) -> Result<oneshot::Receiver<Answer>, engine::Error> {
+) -> Result<oneshot::Receiver<ProposalResult>, engine::Error> {
     if host.status().committed().saturating_sub(host.status().applied()) > MAX_GAP {
         host.observe(&RequestEvent::ProposalFailed);
         return Err(engine::Error::TooManyRequests);
@@ -214,16 +214,16 @@ fn submit(
 /// Waits for the outcome of a submitted entry, and counts it as pending meanwhile.
 async fn applied(
     host: &impl ServiceHost,
-    answer: oneshot::Receiver<Answer>,
+    receiver: oneshot::Receiver<ProposalResult>,
 ) -> Result<(Outcome, Option<Applying>), engine::Error> {
     let _pending = host.status().pending_proposal();
-    match answer.await {
-        Ok(Answer::Applied(outcome, applying)) => Ok((outcome, applying)),
-        Ok(Answer::Failed(error)) => {
+    match receiver.await {
+        Ok(ProposalResult::Applied(outcome, applying)) => Ok((outcome, applying)),
+        Ok(ProposalResult::Failed(error)) => {
             host.observe(&RequestEvent::ProposalFailed);
             Err(error)
         }
-        // Shards keep postponed requests.
-        Ok(Answer::Postponed) | Err(_) => Err(engine::Error::Stopped),
+        // `Postponed` never reaches a waiter, because the shard keeps such a request and retries it. A closed channel means that the member is stopping.
+        Ok(ProposalResult::Postponed) | Err(_) => Err(engine::Error::Stopped),
     }
 }

@@ -1,4 +1,4 @@
-//! Estimates writes and transactions before they run. A request that names only single keys costs nothing to estimate.
+//! Estimates the time and memory of writes and transactions before they run. Time is counted in keys visited in the index. A request that names only single keys is estimated without reading the index.
 
 use api::etcdserverpb::compare::CompareTarget;
 use api::etcdserverpb::request_op::Request;
@@ -7,45 +7,45 @@ use mvcc::{Cost, KeyRange, RangeQuery, Store};
 
 use crate::EncodedTxn;
 
-/// Deleting a key or reading its value takes about as long as visiting so many in the index.
-const STORED_KEY: usize = 10;
+/// The cost of deleting a key or reading its value, in visited keys.
+const STORED_KEY_COST: usize = 10;
 
 /// The most operations that a transaction without nesting has by default.
 const FEW_OPERATIONS: usize = 3 * 128;
 
-/// The memory of an operation beside its encoding: decoded here and again where it is applied, recorded, and in the response.
+/// The memory of one operation in addition to its encoding. It covers the decoded forms here and at apply time, the record for the access log, and the response.
 pub(crate) const OPERATION_BYTES: usize = 1 << 10;
 
-/// Executing an operation takes about as long as visiting so many keys.
-const OPERATION_KEYS: usize = 30;
+/// The cost of executing one operation, in visited keys.
+const OPERATION_COST: usize = 30;
 
-/// [`Store::cost`], or [`Store::counted_cost`].
-type Price = fn(&Store, &RangeQuery) -> Cost;
+/// The function that estimates a query: [`Store::cost`], or the exact but slower [`Store::counted_cost`].
+type Estimator = fn(&Store, &RangeQuery) -> Cost;
 
-fn all_of(store: &Store, price: Price, key: &bytes::Bytes, range_end: &bytes::Bytes) -> Cost {
+fn all_of(store: &Store, estimator: Estimator, key: &bytes::Bytes, range_end: &bytes::Bytes) -> Cost {
     match range_end.is_empty() {
         true => Cost::default(),
-        false => price(store, &RangeQuery::new(KeyRange::from_request(key, range_end))),
+        false => estimator(store, &RangeQuery::new(KeyRange::from_request(key, range_end))),
     }
 }
 
 pub(crate) fn delete(store: &Store, request: &DeleteRangeRequest) -> Cost {
-    priced_delete(store, Store::cost, request)
+    estimate_delete(store, Store::cost, request)
 }
 
-fn priced_delete(store: &Store, price: Price, request: &DeleteRangeRequest) -> Cost {
-    let all = all_of(store, price, &request.key, &request.range_end);
-    Cost { keys: all.keys * STORED_KEY, ..if request.prev_kv { all } else { Cost::default() } }
+fn estimate_delete(store: &Store, estimator: Estimator, request: &DeleteRangeRequest) -> Cost {
+    let all = all_of(store, estimator, &request.key, &request.range_end);
+    Cost { keys: all.keys * STORED_KEY_COST, ..if request.prev_kv { all } else { Cost::default() } }
 }
 
-/// The bytes of the stored value that a put keeps, and so copies.
+/// The size of the stored record that a put with `ignore_value` copies; 0 for other puts.
 pub(crate) fn kept_by_put(store: &Store, put: &PutRequest) -> usize {
     let stored =
         put.ignore_value.then(|| store.select(&RangeQuery::new(KeyRange::Key(put.key.clone()))).ok());
     stored.flatten().map_or(0, |stored| stored.records.bytes())
 }
 
-/// The same for the larger branch of a transaction. All of them are in memory while it is applied.
+/// The bytes that the puts with `ignore_value` copy, in the larger branch of a transaction. All copies are in memory while it is applied.
 pub(crate) fn kept_values(store: &Store, request: &TxnRequest) -> usize {
     let kept = |op: &RequestOp| match &op.request {
         Some(Request::RequestPut(put)) => kept_by_put(store, put),
@@ -59,7 +59,7 @@ pub(crate) fn kept_values(store: &Store, request: &TxnRequest) -> usize {
         .unwrap_or(0)
 }
 
-/// The cost of copying so many bytes of values, which must also be flushed.
+/// The cost of copying `bytes` bytes of values, which must also be flushed.
 pub(crate) fn copy(bytes: usize) -> Cost {
     Cost { keys: bytes / 20, ..Cost::default() }
 }
@@ -68,30 +68,30 @@ fn compare(store: &Store, compare: &Compare) -> Cost {
     let all = all_of(store, Store::cost, &compare.key, &compare.range_end);
     let reads_values = compare.target() == CompareTarget::Value;
     Cost {
-        keys: if reads_values { all.keys * STORED_KEY + all.bytes / 100 } else { all.keys },
+        keys: if reads_values { all.keys * STORED_KEY_COST + all.bytes / 100 } else { all.keys },
         ..Cost::default()
     }
 }
 
 /// The cost of the comparisons and of the larger branch.
 pub(crate) fn txn(store: &Store, request: &TxnRequest) -> Cost {
-    priced_txn(store, Store::cost, request)
+    estimate_txn(store, Store::cost, request)
 }
 
-/// The memory of a transaction's operations and lists, whose keys are counted. That may take as long as the transaction.
+/// The memory of a transaction's operations and results, with the matching keys counted exactly. Counting may take as long as the transaction itself.
 pub(crate) fn counted_memory(store: &Store, request: &TxnRequest) -> usize {
-    priced_txn(store, Store::counted_cost, request)
+    estimate_txn(store, Store::counted_cost, request)
         .memory
         .saturating_add(operations(count_operations(request)).memory)
 }
 
-fn priced_txn(store: &Store, price: Price, request: &TxnRequest) -> Cost {
+fn estimate_txn(store: &Store, estimator: Estimator, request: &TxnRequest) -> Cost {
     let operation = |op: &RequestOp| match &op.request {
         Some(Request::RequestRange(range)) if !range.range_end.is_empty() => {
-            price(store, &apply::read::query(range))
+            estimator(store, &apply::read::query(range))
         }
-        Some(Request::RequestDeleteRange(request)) => priced_delete(store, price, request),
-        Some(Request::RequestTxn(nested)) => priced_txn(store, price, nested),
+        Some(Request::RequestDeleteRange(request)) => estimate_delete(store, estimator, request),
+        Some(Request::RequestTxn(nested)) => estimate_txn(store, estimator, nested),
         Some(Request::RequestRange(_) | Request::RequestPut(_)) | None => Cost::default(),
     };
     let [a, b] =
@@ -105,7 +105,7 @@ fn priced_txn(store: &Store, price: Price, request: &TxnRequest) -> Cost {
     request.compare.iter().map(|one| compare(store, one)).chain([larger]).sum()
 }
 
-/// The number of comparisons and operations of a transaction, which nesting allows by the hundred thousand.
+/// The number of comparisons and operations of a transaction, including nested ones. Nesting allows hundreds of thousands.
 pub(crate) fn count_operations(request: &TxnRequest) -> usize {
     let nested = |op: &RequestOp| match &op.request {
         Some(Request::RequestTxn(nested)) => 1 + count_operations(nested),
@@ -114,10 +114,10 @@ pub(crate) fn count_operations(request: &TxnRequest) -> usize {
     request.compare.len() + request.success.iter().chain(&request.failure).map(nested).sum::<usize>()
 }
 
-/// The cost of so many operations themselves. The response to few needs no reservation.
+/// The overhead of `count` operations, whatever keys they touch. Up to [`FEW_OPERATIONS`] need no memory reservation.
 pub(crate) fn operations(count: usize) -> Cost {
     let memory = if count > FEW_OPERATIONS { count * OPERATION_BYTES } else { 0 };
-    Cost { keys: count * OPERATION_KEYS, memory, ..Cost::default() }
+    Cost { keys: count * OPERATION_COST, memory, ..Cost::default() }
 }
 
 /// Whether a deletion costs nothing, whatever the store holds. It then needs no reservation.
@@ -125,11 +125,11 @@ pub fn is_free_delete(request: &DeleteRangeRequest) -> bool {
     request.range_end.is_empty()
 }
 
-/// The most comparisons and operations of a transaction that takes turns only as a put does.
+/// The most comparisons and operations of a transaction that is admitted like a single put.
 const FREE_TXN_OPERATIONS: usize = 5;
-const _: () = assert!(FREE_TXN_OPERATIONS * OPERATION_KEYS <= crate::flow::CROWDED_WRITE_KEYS);
+const _: () = assert!(FREE_TXN_OPERATIONS * OPERATION_COST <= crate::flow::CROWDED_WRITE_KEYS);
 
-/// Decodes a transaction if the same is true of it: it has few operations on single keys, and copies no stored value.
+/// Decodes a transaction if it needs no reservation, whatever the store holds: it has few operations, all on single keys, and copies no stored value. Otherwise returns `None`.
 pub fn free_txn(encoded: &EncodedTxn) -> Option<TxnRequest> {
     if encoded.operations(FREE_TXN_OPERATIONS) > FREE_TXN_OPERATIONS {
         return None;
@@ -145,7 +145,7 @@ pub fn free_txn(encoded: &EncodedTxn) -> Option<TxnRequest> {
     (has_single_keys && request.success.iter().chain(&request.failure).all(is_free)).then_some(request)
 }
 
-/// The first key that a transaction names, which decides its class.
+/// The first key that a transaction names, which decides whether it has priority (`--priority-prefix`).
 pub(crate) fn first_key(request: &TxnRequest) -> &[u8] {
     let operation = request.success.first().or(request.failure.first()).and_then(|op| op.request.as_ref());
     match (request.compare.first(), operation) {

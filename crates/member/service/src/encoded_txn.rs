@@ -11,7 +11,7 @@ use prost::{DecodeError, Message};
 
 use crate::Error;
 
-/// The fields of a `TxnRequest` that have operations, and the field of a `RequestOp` that has a transaction.
+/// The protobuf field numbers of `success` and `failure` in a `TxnRequest`. [`REQUEST_TXN`] is the number of the nested transaction in a `RequestOp`.
 const BRANCHES: [u32; 2] = [2, 3];
 const REQUEST_TXN: u32 = 4;
 
@@ -20,11 +20,11 @@ const REQUEST_TXN: u32 = 4;
 pub struct EncodedTxn(Bytes);
 
 impl EncodedTxn {
-    /// The number of comparisons and operations that decoding creates at most. Counting stops above `most`.
+    /// An upper bound for the number of comparisons and operations that decoding creates. Counting stops once it exceeds `most`.
     pub(crate) fn operations(&self, most: usize) -> usize {
         let mut counter = Counter { count: 0, most };
         match counter.txn(&self.0, TXN_DEPTH) {
-            // The decoder may get further than this before it fails.
+            // The encoding is malformed or too deep, but the real decoder may get further before it fails. So assume the worst case of two bytes per operation.
             None if counter.count <= most => self.0.len() / 2,
             _ => counter.count,
         }
@@ -41,7 +41,7 @@ struct Counter {
 }
 
 impl Counter {
-    /// None if it is malformed or too deep, or has too many operations.
+    /// Counts the fields of an encoded transaction. Returns `None` if it is malformed or too deep, or has too many operations.
     fn txn(&mut self, mut fields: &[u8], depth: usize) -> Option<()> {
         let depth = depth.checked_sub(1)?;
         while !fields.is_empty() {
@@ -76,7 +76,7 @@ impl Message for EncodedTxn {
         Ok(())
     }
 
-    /// Only for a transaction inside another message.
+    /// prost calls this only if the transaction is a field of another message. The field is decoded, encoded again and appended.
     fn merge_field(
         &mut self,
         number: u32,
@@ -113,7 +113,7 @@ mod tests {
     use crate::cost::count_operations;
 
     #[test]
-    fn the_count_is_never_below_what_is_decoded() {
+    fn the_operation_count_is_an_upper_bound() {
         let op = |request| RequestOp { request: Some(request) };
         let put = op(Request::RequestPut(PutRequest { key: "\x12\0\x12\0".into(), ..Default::default() }));
         let mut txn = TxnRequest::default();
@@ -132,7 +132,7 @@ mod tests {
         for (at, bit) in (0..bytes.len()).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1 << bit;
-            // What was decoded before an error counts too.
+            // The operations that were decoded before an error count too.
             let mut decoded = TxnRequest::default();
             let _ = decoded.merge(&damaged[..]);
             assert!(EncodedTxn(damaged.into()).operations(usize::MAX) >= count_operations(&decoded));

@@ -15,7 +15,7 @@ pub enum Error {
     Etcd(Etcd),
     /// Every member would reject the request in the same way.
     Rejected(Rejection),
-    /// This member could not complete it. A write may still take effect.
+    /// This member could not complete the request. A write may still take effect.
     Member(engine::Error),
     /// The revision cannot be read, or the database has failed.
     Read(ReadError),
@@ -25,13 +25,13 @@ pub enum Error {
     Interrupted,
     /// The state machine returned the reply of another command.
     UnexpectedReply,
-    /// The name of a user or role has so many bytes, which is too long for a snapshot and for etcd's members.
+    /// The name of a user or role is too long for a snapshot and for etcd's members. The number is its length in bytes.
     NameTooLong(usize),
-    /// The request would stop a member that runs etcd, or have another effect there. The text says what cannot be done.
-    BesideEtcd(&'static str),
+    /// The request would crash a member that runs etcd, or have a different effect there. The text describes what cannot be done.
+    RefusedInMixedCluster(&'static str),
     /// The [`crate::gate`] is closed. The request had no effect.
     ServesNoKeys {
-        /// Why it is closed.
+        /// Why the gate is closed.
         reason: Box<str>,
         /// Whether the method can write.
         is_write: bool,
@@ -55,7 +55,7 @@ pub enum Error {
     NoElectedLeader,
     /// The client is not the leader of the election.
     NotElectedLeader,
-    /// An error of a request inside a lock or an election. As in etcd, it keeps its text and loses its code.
+    /// An error of a request inside a lock or an election. As in etcd, an `etcdserver:` error keeps its text but gets the code `Unknown`.
     Nested(Box<Error>),
 }
 
@@ -80,11 +80,11 @@ impl Error {
                 engine::Error::Timeout => Etcd::Timeout,
                 engine::Error::TimeoutLeaderFail => Etcd::TimeoutDueToLeaderFail,
                 engine::Error::TimeoutConnectionLost => Etcd::TimeoutDueToConnectionLost,
-                // As etcd without a leader. Go's client repeats even a write after this code, at its next endpoint.
+                // etcd returns this error when it has no leader. After this code, Go's client retries even a write at its next endpoint.
                 engine::Error::NotProposed => {
                     return (Code::DeadlineExceeded, "context deadline exceeded".into());
                 }
-                // etcd's table has no row for it.
+                // etcd's table of gRPC errors has no row for this error.
                 engine::Error::TimeoutLeaderTransfer => {
                     return unknown("etcdserver: request timed out, leader transfer took too long");
                 }
@@ -111,7 +111,7 @@ impl Error {
                 );
                 (Code::InvalidArgument, text.into())
             }
-            Error::BesideEtcd(what) => {
+            Error::RefusedInMixedCluster(what) => {
                 (Code::FailedPrecondition, format!("{what} while a member runs etcd").into())
             }
             Error::ServesNoKeys { is_write: true, .. } => {
@@ -133,7 +133,7 @@ impl Error {
             Error::NoElectedLeader => unknown("election: no leader"),
             Error::NotElectedLeader => unknown("election: not leader"),
             Error::Nested(error) => match error.client_error() {
-                // Clients must try their other endpoints.
+                // The error of a fence keeps its code `Unavailable`, so that clients try their other endpoints.
                 fenced if matches!(**error, Error::Rejected(Rejection::Fenced)) => fenced,
                 (_, text) if text.starts_with("etcdserver: ") => (Code::Unknown, text),
                 other => other,
@@ -141,8 +141,8 @@ impl Error {
         }
     }
 
-    /// Why a write had no effect and may be sent to another member, if its client's text cannot say that.
-    pub fn reason_to_move(&self) -> Option<String> {
+    /// For a write that had no effect and may be retried at another member, returns the actual reason. The client's error cannot include it, because clients retry only after certain fixed texts.
+    pub fn reason_for_retry_elsewhere(&self) -> Option<String> {
         match self {
             Error::ServesNoKeys { reason, is_write: true } => Some(reason.to_string()),
             Error::Member(error @ engine::Error::NotProposed) => Some(error.to_string()),

@@ -1,4 +1,6 @@
-//! History as a client sees it: compacted to its floor (`apply::tenancy`), and with the compaction counter of its tenant.
+//! Presents history as each client must see it: compacted up to the client's floor (`apply::tenancy`), and with its tenant's own compaction counter.
+//!
+//! kube-apiserver coordinates its compactions through one fixed key, the *compaction counter*. Tenants must not share that key, so for a tenant's user it is replaced by an *alias*, a key that contains the tenant's name.
 //!
 //! A request is checked or rewritten before it is read or proposed, so the store and the log need not know its client.
 
@@ -24,17 +26,17 @@ pub fn of_user(host: &impl ServiceHost, user: &str) -> Option<i64> {
     (floor > store.compact_revision() && !planted::is("floor-ignored")).then_some(floor)
 }
 
-/// The same for a call, which may ask for the kept history.
+/// Like [`of_user`], but `None` for a call that may read the kept history.
 fn of_call(host: &impl ServiceHost, call: &Call, caller: &Caller) -> Option<i64> {
-    of_user(host, &caller.user).filter(|_| !is_from_tool(host, call))
+    of_user(host, &caller.user).filter(|_| !may_read_kept_history(host, call))
 }
 
-/// Whether a call asks for the kept history and may do so, as those of `cairn undo` do.
-pub(crate) fn is_from_tool(host: &impl ServiceHost, call: &Call) -> bool {
+/// Whether the call requests the kept history and has the role `root`, as the calls of `cairn undo` do.
+pub(crate) fn may_read_kept_history(host: &impl ServiceHost, call: &Call) -> bool {
     call.wants_kept_history && access::is_root(host, call)
 }
 
-/// Refuses a revision that a restore or a promotion has skipped. The store would return the state before it.
+/// Refuses a revision that a restore or a promotion has skipped. The store would return the state before the skip, although the lost cluster may have used that revision for other data.
 pub fn check_not_skipped(host: &impl ServiceHost, revision: i64) -> Result<(), Rejection> {
     let is_skipped = host.shared().cluster.read(|cluster| cluster.tenancy.is_skipped(revision));
     if is_skipped { Err(Rejection::Compacted) } else { Ok(()) }
@@ -57,7 +59,7 @@ pub(crate) fn has_floors(host: &impl ServiceHost) -> bool {
     host.shared().cluster.read(|cluster| cluster.tenancy.has_floors(&host.shared().store))
 }
 
-/// The key that a user means by a key and a range end, if that is another one.
+/// If the request names exactly the compaction counter and `user` belongs to a tenant, returns the tenant's own counter key.
 pub(crate) fn alias_of_user(
     host: &impl ServiceHost,
     user: &str,
@@ -72,10 +74,12 @@ pub(crate) fn alias_of_user(
         .read(|cluster| Some(compaction_counter(&cluster.tenancy.tenants().of_user(user)?.name)))
 }
 
-/// The same for a call. A caller that cannot be identified is refused later.
+/// Like [`alias_of_user`], for the user of a call. A caller that cannot be identified gets no alias, and is refused later.
 pub(crate) fn alias(host: &impl ServiceHost, call: &Call, key: &[u8], range_end: &[u8]) -> Option<Bytes> {
-    let caller =
-        (key == COMPACTION_COUNTER && has_floors(host)).then(|| access::caller(host, call).ok())??;
+    if key != COMPACTION_COUNTER || !has_floors(host) {
+    return None;
+    }
+    let caller = access::caller(host, call).ok()?;
     alias_of_user(host, &caller.user, key, range_end)
 }
 
@@ -86,7 +90,7 @@ pub(crate) fn rename(host: &impl ServiceHost, call: &Call, key: &mut Bytes, rang
     }
 }
 
-/// Gives the keys of a transaction their aliases. Returns whether it reads at a given revision, and needs [`hide_history`].
+/// Replaces the keys of a transaction by their aliases. Returns whether the transaction reads at a given revision, and so needs [`hide_history`].
 pub(crate) fn rename_in_txn(host: &impl ServiceHost, call: &Call, txn: &mut TxnRequest) -> bool {
     txn.compare.iter_mut().for_each(|compare| rename(host, call, &mut compare.key, &compare.range_end));
     let mut reads_history = false;
@@ -106,15 +110,14 @@ pub(crate) fn rename_in_txn(host: &impl ServiceHost, call: &Call, txn: &mut TxnR
 
 /// The transaction that creates a compaction counter, if `txn` expects one that is missing because of an alias.
 ///
-/// A client gets another counter whenever its tenant or authentication changes. kube-apiserver accepts any version of it, but
-/// panics if the key is gone. The value 0 means that nothing is compacted.
+/// A client's alias changes when it joins or leaves a tenant, or when authentication is switched on or off. kube-apiserver accepts any version of the counter, but panics if the key is gone. The value 0 means that nothing is compacted.
 pub(crate) fn missing_counter(host: &impl ServiceHost, txn: &TxnRequest) -> Option<TxnRequest> {
     let compare = txn.compare.first().filter(|compare| is_compaction_counter(&compare.key))?;
     let store = &host.shared().store;
     let is_expected = matches!(compare.target_union, Some(TargetUnion::Version(1..)));
     let has_aliases =
         compare.key != COMPACTION_COUNTER || store.sizes(&KeyRange::prefix(&compaction_counter(""))).keys > 0;
-    if !is_expected || !has_aliases || !apply::quota::counts(txn) || store.latest(&compare.key).is_some() {
+    if !is_expected || !has_aliases || !apply::quota::is_counter_update(txn) || store.latest(&compare.key).is_some() {
         return None;
     }
     let is_missing = Compare {

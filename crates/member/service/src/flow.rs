@@ -1,4 +1,6 @@
-//! Admits the parts of a call to the member's budget (crate `admission`). Short calls are only counted while few are in flight.
+//! Flow control: admits the steps of a call to the member's budget (crate `admission`).
+//!
+//! Long requests and responses reserve memory, and long reads and writes wait for a turn. While few calls are in flight, a short call needs neither and is only counted.
 
 mod disk_reads;
 
@@ -19,51 +21,51 @@ use crate::call_times::timed_turn;
 use crate::host::run_blocking;
 use crate::{BlockingJob, Call, CallDetails, CallObserver, Error, ServiceHost, TimedWait};
 
-/// Records of at most so many bytes are sent without a reservation: the call itself occupies as much.
+/// Responses with at most this many bytes of records are sent without a reservation, since the call itself occupies as much.
 pub const SHORT_RESPONSE: usize = 4 << 10;
 
 /// The bytes of a long response that are read at a time.
 pub const PART: usize = 256 << 10;
 
-/// A read that may visit more keys runs on another thread, since other clients of this one would wait meanwhile.
+/// A read that may visit more keys than this runs on another thread, so that it does not block the other clients of its shard.
 pub const LONG_READ_KEYS: usize = 2_048;
 
-/// Writes that may visit more keys take turns, so that another write waits for one long one or a few milliseconds at most.
+/// A write that may visit more keys than this waits for a turn. So a short write is delayed by at most one long write, or a few milliseconds.
 const LONG_WRITE_KEYS: usize = 1_000;
 
-/// The same while many calls are in flight, since thousands of shorter writes would fill the log too.
+/// Replaces [`LONG_WRITE_KEYS`] while many calls are in flight, since thousands of medium writes would fill the log too.
 pub(crate) const CROWDED_WRITE_KEYS: usize = 150;
 
-/// So many proposals of a member are in flight without a turn. Every write, read round and renewal waits for those before it.
-const FREE_PROPOSALS: u64 = 1_024;
+/// How many proposals may be in flight before every further write needs a turn. The limit bounds latency, since each write, read round and renewal waits for the proposals before it.
+const MAX_PROPOSALS_WITHOUT_TURN: u64 = 1_024;
 
-/// A turn costs at least so many keys: replicating, syncing and applying an entry takes as long as visiting them.
+/// The minimum cost of a write's turn, in keys. Replicating, syncing and applying an entry takes as long as visiting this many.
 const ENTRY_KEYS: usize = 200;
 
-/// So many bytes that a request has reserved count as a key. That keeps about 8 MB of large values in the log at a time.
+/// Converts a request's reserved bytes into the cost of its turn. This rate keeps about 8 MB of large values in the log at a time.
 const RESERVED_BYTES_PER_KEY: usize = 128;
 
-/// How long a large write waits for a flush before it is proposed all the same, and how often it checks.
+/// The longest time that a large write waits for a flush before it is proposed anyway. It checks every [`FLUSH_POLL_INTERVAL`].
 const MAX_FLUSH_WAIT: Duration = Duration::from_secs(1);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// So many calls of a member are in flight without a reservation.
-const FREE_CALLS: usize = 512;
+/// How many calls may be in flight before further calls must reserve memory.
+const MAX_UNRESERVED_CALLS: usize = 512;
 
-/// The memory of a short call, beside two copies of its request.
+/// The memory of a short call, in addition to two copies of its request.
 const SHORT_CALL_BYTES: usize = 4 << 10;
 
-/// A write whose lists may occupy more reserves its response before it is proposed.
+/// If the records in a write's response may need more memory than this, that memory is reserved before the write is proposed.
 const LONG_WRITE_MEMORY: usize = 16 << 10;
 
-/// Locks and elections share one connection, and so the share of one.
+/// The pseudo-connection to which the budget charges all requests inside locks and elections. Together they get the share of one connection.
 static LOCAL: LazyLock<Connection> = LazyLock::new(|| Connection::new("locks and elections".to_owned()));
 
 /// The memory of a long request, which its transport has reserved.
 #[derive(Clone)]
 pub struct RequestMemory(pub Arc<Mutex<Permit>>);
 
-/// A call as the budget sees it.
+/// A call's handle to the budget, through which it reserves memory and waits for turns.
 #[derive(Clone)]
 pub struct Flow {
     budget: Budget,
@@ -72,7 +74,7 @@ pub struct Flow {
     client: Client,
     /// Records the waits of the call.
     observer: Option<Arc<dyn CallObserver>>,
-    /// False once the call has had an effect or has sent something: then it waits as long as it takes.
+    /// Whether an overloaded budget may refuse the call. False once the call has had an effect or has sent something; it then waits without limit.
     may_be_refused: bool,
     /// See [`Call::wants_previews`].
     pub wants_previews: bool,
@@ -117,7 +119,7 @@ impl Flow {
         }
     }
 
-    /// The flow of a call that has started, and is no longer refused.
+    /// Marks the call as started, so that the budget makes it wait instead of refusing it.
     pub fn started(self) -> Flow {
         Flow { may_be_refused: false, ..self }
     }
@@ -144,7 +146,7 @@ impl Flow {
         self.budget.refuse(resource, &self.client);
     }
 
-    /// Whether parts should be as small as possible.
+    /// Whether memory is so short that a long response should be read in the smallest possible parts.
     pub fn is_tight(&self) -> bool {
         self.client.connection.held(Resource::Parts) > 0 && self.budget.is_short()
             || self.budget.is_critical()
@@ -159,12 +161,12 @@ impl Flow {
         self.budget.try_reserve(resource, &self.client, bytes)
     }
 
-    /// Reserves bytes that only make the call faster, if they are to spare.
+    /// Reserves memory that would only make the call faster, if the budget has it to spare.
     pub fn try_spare(&self, resource: Resource, bytes: usize) -> Option<Permit> {
         self.budget.try_spare(resource, &self.client, bytes)
     }
 
-    /// Makes `permit` hold the memory of a stream's watchers. False if there is no room for more.
+    /// Resizes `permit` to `bytes`, the memory of a stream's watchers. Returns false if the budget has no room for that.
     pub fn hold_watchers(&self, permit: &mut Permit, bytes: usize) -> bool {
         self.budget.hold_watchers(&self.client, permit, bytes).is_ok()
     }
@@ -181,7 +183,7 @@ impl Flow {
         self.budget.enlarge_request(&self.client, permit, held, more).await.map_err(overloaded)
     }
 
-    /// Adds the memory of its decoded form to a request of `length` bytes. Returns the call with that memory.
+    /// Adds `bytes`, the memory of the decoded request, to the reservation for its `length` encoded bytes. Returns a copy of the call that holds the enlarged reservation.
     pub(crate) async fn reserve_decoded(
         &self,
         call: &Call,
@@ -194,7 +196,7 @@ impl Flow {
         Ok(Call { memory: Some(memory), ..call.clone() })
     }
 
-    /// Reserves the lists of a query before it runs. None if it lists nothing.
+    /// Reserves the memory for a query's list of records before the query runs. `None` if it needs none.
     async fn reserve_lists(&self, cost: Cost) -> Result<Option<Permit>, Etcd> {
         if cost.memory == 0 {
             return Ok(None);
@@ -212,15 +214,15 @@ impl Flow {
         self.read(cost.keys, move || (select(), permit)).await
     }
 
-    /// Waits for a turn at work that visits so many keys.
+    /// Waits for a turn on `resource`, for work that visits `keys` keys.
     pub async fn turn(&self, resource: Resource, keys: usize) -> Result<Permit, Etcd> {
         let turn = pin!(self.budget.reserve(resource, &self.client, keys, self.queued(0)));
-        // The wait for a thread that reads the disk is part of the wait for that disk.
+        // The wait for a disk-read thread is already recorded as a wait for the disk, so it is not recorded again as a wait for a turn.
         let observer = self.observer.as_ref().filter(|_| resource != Resource::DiskReads);
         timed_turn(observer, turn).await.map_err(overloaded)
     }
 
-    /// Waits until this thread may visit so many keys, or do as much other work.
+    /// Before work of `keys` keys on this shard's own thread, waits until other clients have had their share of the thread. Short work does not wait.
     pub async fn pace(&self, keys: usize) {
         if keys >= PACED_KEYS {
             let mut turn = Box::pin(self.budget.pace(&self.client, keys));
@@ -237,7 +239,7 @@ impl Flow {
         self.read_on(Resource::Reads, keys, work).await
     }
 
-    /// The same on one of these `threads`.
+    /// Like [`Flow::read`], on the pool of threads that `threads` names: [`Resource::Reads`] or [`Resource::DiskReads`].
     pub async fn read_on<T: Send + 'static>(
         &self,
         threads: Resource,
@@ -265,7 +267,7 @@ pub(crate) fn check_txn(host: &impl ServiceHost, cost: Cost, kept: usize) -> Res
     }
 }
 
-/// Refuses a request whose decoded form needs more than all work in flight may have.
+/// Refuses a request whose decoded form would exceed the largest reservation that the budget allows.
 pub(crate) fn check_decoded(host: &impl ServiceHost, needed: usize) -> Result<(), Error> {
     match host.enforced_memory_limit() {
         Some(limit) if needed > host.service().settings.budget.largest_request() => {
@@ -283,7 +285,7 @@ pub(crate) struct WritePermits {
 }
 
 impl WritePermits {
-    /// Call this before the proposal. A write that holds a turn or memory must keep them until it is applied.
+    /// Call this before the proposal. If the write holds a turn or memory, the call must run until the write is applied, even if its client cancels.
     pub(crate) fn hold_until_applied(&self, call: &Call) {
         if self.response.is_some() || self.turn.is_some() || call.memory.is_some() {
             call.record(|details| details.must_finish = true);
@@ -309,14 +311,14 @@ pub(crate) async fn admit_write(
 ) -> Result<WritePermits, Error> {
     let bytes = call.memory.as_ref().map_or(0, |memory| memory.0.lock().shared());
     cost.keys = cost.keys.saturating_add(bytes / RESERVED_BYTES_PER_KEY);
-    let is_crowded = || host.service().calls.load(Ordering::Relaxed) > FREE_CALLS;
+    let is_crowded = || host.service().calls.load(Ordering::Relaxed) > MAX_UNRESERVED_CALLS;
     let needs_turn = cost.keys > LONG_WRITE_KEYS
         || cost.keys > CROWDED_WRITE_KEYS && is_crowded()
-        || host.status().pending() > FREE_PROPOSALS;
+        || host.status().pending() > MAX_PROPOSALS_WITHOUT_TURN;
     if !needs_turn && cost.memory <= LONG_WRITE_MEMORY {
         return Ok(WritePermits::default());
     }
-    // Boxed, so that it does not add to the size of every write.
+    // The future is boxed, so that it does not enlarge the future of every write.
     Box::pin(reserve_write(Flow::of(host, call, key), cost, needs_turn)).await
 }
 
@@ -326,7 +328,7 @@ async fn reserve_write(flow: Flow, cost: Cost, needs_turn: bool) -> Result<Write
     if !needs_turn {
         return Ok(WritePermits { response, turn: None });
     }
-    // The call has its memory from `admit_call`, and needs no place in the queue.
+    // `admit_call` has already charged the call's memory, so the call waits as a started one and cannot be refused.
     let turn = flow.started().turn(Resource::Writes, cost.keys.max(ENTRY_KEYS)).await?;
     Ok(WritePermits { response, turn: Some(turn) })
 }
@@ -362,7 +364,7 @@ impl Drop for InFlight<'_> {
     }
 }
 
-/// Counts a call, and reserves its memory if many are in flight. `length` returns that of its request.
+/// Counts a call as in flight, and reserves its memory if many are. `length` returns the length of the request.
 pub fn admit_call<'a>(
     host: &'a impl ServiceHost,
     call: &Call,
@@ -370,7 +372,7 @@ pub fn admit_call<'a>(
     length: impl FnOnce() -> usize,
 ) -> Result<InFlight<'a>, Error> {
     let calls = &host.service().calls;
-    let is_free = calls.fetch_add(1, Ordering::Relaxed) < FREE_CALLS;
+    let is_free = calls.fetch_add(1, Ordering::Relaxed) < MAX_UNRESERVED_CALLS;
     let mut in_flight = InFlight { calls, _memory: Permit::default() };
     // A long request has its memory already, and the steps of a lock are never refused.
     if !is_free && call.memory.is_none() && call.direct_observer().is_some() {
@@ -384,7 +386,7 @@ pub fn admit_call<'a>(
     Ok(in_flight)
 }
 
-/// Whether other calls of its connection must not displace a call of this method.
+/// Whether the method releases resources or keeps a leadership alive. Such calls get priority, so that the other calls of their connection cannot crowd them out.
 fn frees_resources(method: Method) -> bool {
     matches!(
         method,

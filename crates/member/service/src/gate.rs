@@ -1,8 +1,6 @@
-//! The gate by which a process whose state is known to be wrong or abandoned serves no keys.
+//! The gate that stops a process from serving keys while its state is known to be corrupt or abandoned.
 //!
-//! While it is closed, each RPC whose response depends on this process's keys or leases fails with `Unavailable`, and so do the open
-//! watch streams. That includes writes: their comparisons, previous values and revisions come from the local state. Whatever an
-//! operator needs to examine, save or replace the process goes on, and so does the applying of entries.
+//! While the gate is closed, each RPC whose response depends on this process's keys or leases fails with `Unavailable`, and so do the open watch streams. That includes writes: their comparisons, previous values and revisions come from the local state. Whatever an operator needs to examine, save or replace the process keeps working, and entries are still applied.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +10,7 @@ use tokio::sync::watch;
 
 use crate::Error;
 
-/// Why the gate is closed. Each cause ends by itself, and the gate opens when none is left.
+/// Why the gate is closed. Each cause is cleared separately, and the gate opens when none is left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
     /// The data differs from that of a majority of the voters.
@@ -24,13 +22,13 @@ pub enum Cause {
 /// Whether a process serves keys.
 #[derive(Default)]
 pub struct KeyGate {
-    /// Whether there are reasons. Requests read only this.
+    /// Whether `reasons` is not empty. Requests read this flag, and need no lock while the gate is open.
     is_closed: AtomicBool,
     reasons: watch::Sender<BTreeMap<Cause, String>>,
 }
 
 impl KeyGate {
-    /// Closes the gate for `cause` with the text that clients and probes get, or ends that cause. Returns whether that is a change.
+    /// With a `reason`, closes the gate for `cause`; clients and probes get that text. With `None`, clears the cause. Returns whether anything changed.
     pub fn set(&self, cause: Cause, reason: Option<String>) -> bool {
         self.reasons.send_if_modified(|reasons| {
             let previous = match &reason {
@@ -68,14 +66,14 @@ impl KeyGate {
     }
 }
 
-/// The match has no wildcard, so that each new RPC is decided here.
+/// Whether the response of a method depends on this process's keys or leases. The match has no wildcard, so that each new RPC must be classified here.
 fn needs_keys(method: Method) -> bool {
     use Method::*;
     match method {
         Range | RangeStream | Put | DeleteRange | Txn | Watch | LeaseTimeToLive | LeaseLeases => true,
         Lock | Unlock | Campaign | Proclaim | Leader | Observe | Resign => true,
         Usage | Largest | Search | Browse | Render | History | Diff | Log | Locks => true,
-        // These return nothing that is stored, and a refused renewal could cost a client its lease.
+        // These methods return nothing that is stored, and a refused renewal could cost a client its lease.
         Compact | LeaseGrant | LeaseRevoke | LeaseKeepAlive => false,
         MemberAdd | MemberRemove | MemberUpdate | MemberList | MemberPromote => false,
         Alarm | Status | Defragment | Hash | HashKV | Snapshot | MoveLeader | Downgrade => false,

@@ -11,7 +11,7 @@ use api::etcdserverpb::{
 use api::raft_request::Op;
 use apply::{Body, Reply, Shared};
 use clock::Clock;
-use engine::{Answer, Applying, RaftStatus, RequestId};
+use engine::{ProposalResult, Applying, RaftStatus, RequestId};
 use raft::Proposal;
 use tokio::sync::oneshot;
 
@@ -26,7 +26,7 @@ use crate::renewers::Renewers;
 use crate::tenants::Meters;
 use crate::{AuthToken, Error, Wait};
 
-/// The way to the replicated log and to the leader.
+/// Access to the replicated log and to the leader.
 pub trait Consensus {
     /// The term, the leader, and the committed and applied indexes.
     fn status(&self) -> &RaftStatus;
@@ -39,12 +39,12 @@ pub trait Consensus {
         &self,
         wait: Wait,
         encode: impl FnOnce(RequestId) -> Result<Proposal, engine::Error>,
-    ) -> Result<oneshot::Receiver<Answer>, engine::Error>;
+    ) -> Result<oneshot::Receiver<ProposalResult>, engine::Error>;
 
     /// Runs a read round (ReadIndex): completes when all entries that were committed before this call are applied here.
     fn read_index(&self) -> impl Future<Output = Result<(), engine::Error>> + Send;
 
-    /// Completes when there is another leader than at this call.
+    /// Completes when the leader differs from the one at the time of this call.
     fn next_leader(&self) -> impl Future<Output = ()> + Send;
 
     /// Makes one attempt to have the leader call [`crate::renewals::renew_as_leader`]. None if it should be retried.
@@ -79,7 +79,7 @@ pub trait ServiceHost: Consensus + Clock {
         None
     }
 
-    /// The memory limit of the process, if it has one and refuses requests for it.
+    /// The memory limit of the process, if it has one and refuses requests that would exceed it.
     fn enforced_memory_limit(&self) -> Option<usize> {
         None
     }
@@ -97,7 +97,7 @@ pub trait ServiceHost: Consensus + Clock {
         false
     }
 
-    /// For a replica: itself, as the only entry of its member list. Clients that follow the list then stay here.
+    /// For a replica, the entry with which it lists itself first in `MemberList`, so that clients that follow the list keep using it. `None` for a member.
     fn as_replica(&self) -> Option<api::etcdserverpb::Member> {
         None
     }
@@ -111,16 +111,14 @@ pub trait ServiceHost: Consensus + Clock {
     /// Starts a task that runs [`crate::renewals::forward`].
     fn spawn_renewal_forwarder(&self);
 
-    /// The hash of a password: `current` if that is one with the configured cost, or else one with a new salt.
+    /// Hashes a password. Returns `current` if that is already a hash of this password with the configured cost, and otherwise a hash with a new salt.
     fn hash_password(
         &self,
         password: String,
         current: Option<String>,
     ) -> impl Future<Output = Result<String, Error>> + Send;
 
-    /// Whether a password has this hash. It must take the same time without a hash, so that the time reveals no user names.
-    /// The connections of `client` addresses take turns. `on_wrong` runs where the password is checked, so that a client cannot
-    /// avoid it by canceling a slow login.
+    /// Whether `password` matches `hash`. The check must take equally long if there is no hash, so that its duration does not reveal which users exist. Checks are scheduled fairly between `client` addresses. `on_wrong` runs on the checking thread, so that a client cannot avoid it by canceling a slow login.
     fn verify_password(
         &self,
         client: Option<SocketAddr>,
@@ -129,7 +127,7 @@ pub trait ServiceHost: Consensus + Clock {
         on_wrong: impl FnOnce() + Send + 'static,
     ) -> impl Future<Output = Result<bool, engine::Error>> + Send;
 
-    /// Fills `bytes` with unpredictable values. False if there are none.
+    /// Fills `bytes` with unpredictable values. Returns false if the source of randomness has failed.
     fn fill_random(&self, bytes: &mut [u8]) -> bool;
 
     /// Counts a step of a request, and logs it if it was slow.
@@ -163,7 +161,7 @@ pub struct ServiceSettings {
     pub budget: Budget,
     /// Runs a job on a thread that serves no clients.
     pub spawn_blocking: fn(BlockingJob),
-    /// The same for a job that waits for the disk.
+    /// Like `spawn_blocking`, for a job that waits for the disk.
     pub spawn_disk_read: fn(BlockingJob),
 }
 
@@ -243,7 +241,7 @@ impl ReadSteps {
     }
 }
 
-/// A step of a request that has ended, for metrics, logs and traces. Times are on the host's clock.
+/// A finished step of a request, for metrics, logs and traces. Times are on the host's clock. Each variant names its receiver: the host ([`ServiceHost::observe`]), the call's observer, or both.
 #[allow(missing_docs)]
 pub enum RequestEvent<'a> {
     /// For the host: a proposal was refused or lost.
@@ -269,8 +267,8 @@ pub enum RequestEvent<'a> {
     Range { request: &'a RangeRequest, steps: ReadSteps, outcome: Result<&'a Selection, &'a Error> },
     /// For both: a read-only transaction has ended.
     ReadTxn { request: &'a TxnRequest, steps: ReadSteps, outcome: Result<&'a Body, &'a Error> },
-    /// For the call: so many renewals have arrived.
+    /// For the call: this many renewals have arrived.
     RenewalsReceived(usize),
-    /// For the host: it has renewed a lease as the leader.
+    /// For the host: this member has renewed a lease as the leader.
     LeaseRenewed,
 }

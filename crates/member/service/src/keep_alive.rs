@@ -23,14 +23,13 @@ use crate::{Call, Error, RequestEvent, ServiceHost, access, header};
 /// The most requests in a batch.
 const MAX_BATCH: usize = 1_000;
 
-/// The most batches in flight. Those behind the first share its log entry, or the next one. While a long entry is applied they all
-/// wait, and renewals that are not read meanwhile would wait for the next one too.
+/// The most batches in flight. Renewals that need a log entry share one across batches. While a long entry is applied, all batches wait. The limit is high so that requests are still read during that time; unread ones would also have to wait for the next entry.
 const MAX_BATCHES: usize = 64;
 
-/// The same while the process is close to its memory limit.
+/// Replaces [`MAX_BATCHES`] while the process is close to its memory limit.
 const SHORT_BATCHES: usize = 8;
 
-/// A stream reads no further requests while it waits for the revocation of so many expired leases.
+/// A stream reads no further requests while it waits for the revocation of this many expired leases.
 const MAX_EXPIRED: usize = 100_000;
 
 /// Why a stream ends early.
@@ -102,12 +101,12 @@ struct RenewedBatch<E> {
     error: Option<KeepAliveError<E>>,
 }
 
-/// The responses that a stream owes.
+/// The responses that a stream has yet to send.
 struct Responses<E> {
     ready: VecDeque<Result<LeaseKeepAliveResponse, KeepAliveError<E>>>,
     /// Leases that have expired and are not revoked yet.
     expired: VecDeque<i64>,
-    /// When their renewal is retried.
+    /// When the renewal of the `expired` leases is retried.
     retry_at: Duration,
 }
 
@@ -167,7 +166,7 @@ async fn receive<E>(
     .await
 }
 
-/// Renews leases up to the first that the caller may not renew. `error` was received after them.
+/// Renews the leases in `ids`, up to the first that the caller may not renew. `error` is a transport error that followed these requests, and closes the stream after their responses.
 async fn renew<E>(
     host: impl Deref<Target: ServiceHost + Sized>,
     call: Call,
@@ -175,7 +174,7 @@ async fn renew<E>(
     error: Option<E>,
 ) -> RenewedBatch<E> {
     let host = &*host;
-    // Before the renewal, so that the leases exist at the header's revision.
+    // The header is made before the renewal, so that the leases exist at its revision.
     let header = header(host, 0);
     let failed =
         |error| RenewedBatch { header, renewed: Vec::new(), error: Some(KeepAliveError::Renew(error)) };

@@ -15,17 +15,17 @@ use crate::flow::{self, Flow, LONG_READ_KEYS, Reads};
 use crate::operations::{self, TxnOperations};
 use crate::tenants::{self, Write};
 use crate::{
-    Call, EncodedTxn, Error, ReadSteps, RequestEvent, ServiceHost, beside_etcd, cost, floors, header, quota,
+    Call, EncodedTxn, Error, ReadSteps, RequestEvent, ServiceHost, mixed_cluster, cost, floors, header, quota,
     range,
 };
 
-/// A transaction with at most so many operations is decoded without a reservation.
-const FREE_OPERATIONS: usize = 32;
+/// A transaction with at most this many operations is decoded without a reservation.
+const MAX_UNRESERVED_OPERATIONS: usize = 32;
 
-/// One with more than so many is decoded, checked and read on another thread.
+/// A transaction with more operations than this is decoded, checked and read on another thread.
 const THREAD_OPERATIONS: usize = 1_000;
 
-/// The result of a request that may return records. Those of a [`Body::Long`] are not read yet.
+/// The result of a request that may return records. The records of a [`Body::Long`] are not read yet.
 pub struct KvReply {
     /// The header of the response.
     pub header: ResponseHeader,
@@ -47,7 +47,7 @@ impl KvReply {
     }
 }
 
-/// Sets the header of a response of this module.
+/// Sets the header of the response to a put, a deletion or a transaction.
 pub fn with_header(mut body: Body, header: ResponseHeader) -> Result<Body, Error> {
     let field = match &mut body {
         Body::Put(response) => &mut response.header,
@@ -69,7 +69,7 @@ pub async fn put(host: &impl ServiceHost, call: &Call, mut request: PutRequest) 
     quota::check(host, apply::quota::put_cost(&request)).await?;
     let kept = cost::kept_by_put(&host.shared().store, &request);
     let permits = flow::admit_write(host, call, &request.key, cost::copy(kept)).await?;
-    // After the turn, so that few calls poll for the flush.
+    // The wait for the flush follows the wait for the turn, so that only few calls poll for the flush at once.
     if call.memory.is_some() || kept > 0 && permits.has_turn() {
         Box::pin(flow::wait_for_flush(host, call)).await;
     }
@@ -102,15 +102,15 @@ pub async fn delete_range(
     Ok(KvReply { header, body, permit: permits.applied() })
 }
 
-/// `KV/Txn`. One with many operations reserves their memory before it is decoded.
+/// `KV/Txn`. A transaction with many operations reserves their memory before it is decoded.
 pub async fn txn(host: &impl ServiceHost, call: &Call, request: EncodedTxn) -> Result<KvReply, Error> {
-    match request.operations(FREE_OPERATIONS) {
-        ..=FREE_OPERATIONS => decoded_txn(host, call, request.decode()?).await,
+    match request.operations(MAX_UNRESERVED_OPERATIONS) {
+        ..=MAX_UNRESERVED_OPERATIONS => decoded_txn(host, call, request.decode()?).await,
         _ => Box::pin(long_txn(host, call, request)).await,
     }
 }
 
-/// `KV/Txn`, for a request that has its memory.
+/// `KV/Txn`, for a request that is decoded and needs no further reservation for that.
 pub async fn decoded_txn(
     host: &impl ServiceHost,
     call: &Call,
@@ -133,7 +133,7 @@ async fn long_txn(host: &impl ServiceHost, call: &Call, request: EncodedTxn) -> 
     let (store, max_ops) = (host.shared().store.clone(), host.service().settings.max_txn_ops);
     let (is_observed, memory) = (call.direct_observer().is_some(), call.memory.clone());
     let check = move || {
-        // Another thread keeps the memory until it ends, even if the call is canceled.
+        // The closure owns the reservation, so the memory stays reserved until the other thread has finished, even if the call is canceled.
         let checked = request.decode().map(|request| CheckedTxn::of(&store, request, max_ops, is_observed));
         (checked, memory)
     };
@@ -147,7 +147,7 @@ async fn long_txn(host: &impl ServiceHost, call: &Call, request: EncodedTxn) -> 
     run_txn(host, &call, checked?).await
 }
 
-/// A transaction after the work that precedes its admission, which grows with the number of its operations.
+/// A transaction with the results of its validation and estimation. This work precedes admission and grows with the number of operations, so it may run on another thread.
 struct CheckedTxn {
     request: TxnRequest,
     /// None if the call is not observed.
@@ -159,7 +159,7 @@ struct CheckedTxn {
 struct Estimate {
     /// The number of comparisons and operations.
     count: usize,
-    /// For a transaction that may write: its cost, and the bytes of the values that it keeps.
+    /// For a transaction that may write: its cost, and the bytes of the stored values that its puts copy for `ignore_value`.
     write: Option<(Cost, usize)>,
 }
 
@@ -201,14 +201,13 @@ async fn run_txn(host: &impl ServiceHost, call: &Call, txn: CheckedTxn) -> Resul
     };
     if let Some(operations) = operations {
         let operations = operations.of_body(reply.as_ref().ok().map(|reply| &reply.body));
-        // Each operation has its own bytes.
+        // The bytes of a transaction are counted per operation, so the call's own count is reset.
         call.record(|details| (details.operations, details.bytes) = (operations.into(), 0));
     }
     reply
 }
 
-/// Refuses a transaction that cannot fit the memory limit, and returns the cost to reserve. An estimate never refuses: if that is too
-/// large, the keys are counted.
+/// Refuses a transaction that cannot fit the memory limit, and returns the cost to reserve. A transaction is never refused on the estimate alone: if the estimate is too large, its keys are counted exactly.
 async fn check_memory(
     host: &impl ServiceHost,
     call: &Call,
@@ -223,7 +222,7 @@ async fn check_memory(
     let flow = Box::new(Flow::of(host, call, cost::first_key(request)));
     let counted = Box::new((host.shared().store.clone(), request.clone(), call.memory.clone()));
     let count = move || {
-        // Another thread keeps the request's memory until it ends, even if the call is canceled.
+        // The closure owns the request's reservation, so the memory stays reserved until the other thread has finished, even if the call is canceled.
         let (store, request, _memory) = *counted;
         cost::counted_memory(&store, &request)
     };
@@ -248,8 +247,8 @@ async fn write_txn(
         Box::pin(quota::execute_txn(host, call, creation)).await?;
     }
     let cost = check_memory(host, call, &request, cost, kept).await?;
-    if beside_etcd::concerns_txn(host, &request) {
-        Box::pin(beside_etcd::check_txn(host, call, &request, cost)).await?;
+    if mixed_cluster::concerns_txn(host, &request) {
+        Box::pin(mixed_cluster::check_txn(host, call, &request, cost)).await?;
     }
     let _reserved = tenants::admit(host, call, Write::Txn(&request)).await?;
     let permits = flow::admit_write(host, call, cost::first_key(&request), cost).await?;
@@ -269,7 +268,7 @@ async fn write_txn(
     Ok(KvReply { header, body, permit })
 }
 
-/// `count` is the number of its comparisons and operations.
+/// Serves a read-only transaction without the log. `count` is the number of its comparisons and operations.
 async fn read_txn(
     host: &impl ServiceHost,
     call: &Call,
@@ -337,8 +336,7 @@ async fn read_txn_locally(
     Ok(KvReply { header: header(host, revision), body, permit })
 }
 
-/// `KV/Compact`. While history is kept it raises the caller's floor. In etcd, `physical` only means to wait, so it erases kept history
-/// only together with the metadata of `cairn compact --physical`.
+/// `KV/Compact`. While history is kept it raises the caller's floor. For etcd's clients, `physical` only means to wait for the removal. So kept history is erased only if the call also has the metadata that `cairn compact --physical` sends.
 pub async fn compact(
     host: &impl ServiceHost,
     call: &Call,
@@ -354,7 +352,7 @@ pub async fn compact(
         if let Some(raise) = cluster.tenancy.raise_floor(&caller.user, request.revision) {
             return Ok(CompactionResponse { header: Some(execute(host, call, raise).await?.0) });
         }
-        // History was kept until recently.
+        // Compactions are no longer deferred, but a floor from that time may still be above the real compaction.
         if floors::of_user(host, &caller.user).is_some_and(|floor| request.revision <= floor) {
             return Err(Rejection::Compacted.into());
         }

@@ -33,27 +33,27 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The interval at which a member without a leader checks for one. etcd waits for a whole election timeout.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The leases or keys that are handled while the lessor is locked. The apply thread needs that lock too.
-pub(crate) const PER_LOCK: usize = 1_000;
+/// How many leases or keys are handled each time the lessor is locked. The apply thread needs that lock too.
+pub(crate) const ITEMS_PER_LOCK: usize = 1_000;
 
-/// The memory of a key while it is listed, beside two copies of its bytes, and that of a lease.
+/// The memory of a listed key, in addition to two copies of its bytes. [`LEASE_BYTES`] is the memory of a listed lease.
 const KEY_BYTES: usize = 96;
 const LEASE_BYTES: usize = 48;
 
-/// A list that occupies more reserves its memory.
-const SHORT: usize = 16 << 10;
+/// A list of more bytes than this must reserve its memory.
+const SHORT_LIST_BYTES: usize = 16 << 10;
 
 /// A response with a list of keys or leases.
 pub struct Listed<M> {
     /// The response.
     pub response: M,
-    /// None if the list is short.
+    /// The reservation of a long list; `None` if the list is short.
     pub long: Option<LongList>,
 }
 
 /// What a transport needs to send a long list within the budget.
 pub struct LongList {
-    /// The call in the budget.
+    /// The call's handle to the budget.
     pub flow: Flow,
     /// The memory for the list and its encoding.
     pub permit: Permit,
@@ -68,7 +68,7 @@ async fn reserve_list(
     length: usize,
     bytes: usize,
 ) -> Result<Option<LongList>, Error> {
-    if bytes <= SHORT {
+    if bytes <= SHORT_LIST_BYTES {
         return Ok(None);
     }
     let flow = Flow::of(host, call, b"");
@@ -81,7 +81,7 @@ async fn reserve_list(
 pub enum LeaseError {
     /// There is no such lease.
     NotFound,
-    /// This member is not the primary for leases, or no longer.
+    /// This member's lessor is not the primary, which only the current leader's is.
     NotPrimary,
     /// The member failed.
     Failed(engine::Error),
@@ -111,7 +111,7 @@ pub async fn grant(
     mut request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse, Error> {
     if request.id == 0 {
-        // Drawn before the proposal, so that it is the same on every member.
+        // The ID is generated before the proposal, so that it is the same on every member.
         request.id = host.service().lease_ids.next();
     }
     call.record(|details| details.lease = request.id);
@@ -142,7 +142,7 @@ pub async fn revoke(
     }
 }
 
-/// `Lease/LeaseTimeToLive`. The remaining time is public, and the keys need the permission to read them.
+/// `Lease/LeaseTimeToLive`. The remaining time needs no permission, but listing the keys needs the permission to read them.
 pub async fn time_to_live(
     host: &impl ServiceHost,
     call: &Call,
@@ -155,7 +155,7 @@ pub async fn time_to_live(
     let (keys, bytes) =
         if request.keys { extent(&host.shared().lessor, LeaseId(request.id)) } else { (0, 0) };
     let long = reserve_list(host, call, keys, bytes).await?;
-    // The leader lists the keys even if the call is canceled.
+    // The leader lists the keys even if the call is canceled, so the reservation must be held until it has finished.
     call.record(|details| details.must_finish = long.is_some());
     let response = match leaders_time_to_live(host, request).await {
         Err(LeaseError::NotFound) => {
@@ -171,7 +171,7 @@ pub async fn time_to_live(
     Ok(Listed { response: LeaseTimeToLiveResponse { header: Some(header(host, 0)), ..response }, long })
 }
 
-/// The number of keys of a lease, and the memory for listing them if they are as long as its first ones.
+/// The number of keys of a lease, and an estimate of the memory for listing them. The estimate assumes that all keys are as long as the longest of the first 16.
 fn extent(lessor: &Mutex<Lessor>, id: LeaseId) -> (usize, usize) {
     let lessor = lessor.lock();
     let longest = lessor.keys_after(id, None, 16).iter().map(|key| key.len()).max().unwrap_or(0);
@@ -188,7 +188,7 @@ pub async fn leaders_time_to_live(
     let until = host.now() + settings.request_timeout;
     let as_leader = || async move {
         let result = time_to_live_as_leader(host, request).await;
-        // A member that has lost the leadership meanwhile asks its successor.
+        // A member that has lost the leadership meanwhile retries at the new leader.
         (host.status().is_leader() || !matches!(result, Err(LeaseError::NotPrimary))).then_some(result)
     };
     loop {
@@ -204,7 +204,7 @@ pub async fn leaders_time_to_live(
                     false => host.time_to_live_at_leader(request, limit).await.transpose(),
                 }
             };
-            if let Some(response) = ask_leader(host, until, attempt).await.transpose()? {
+            if let Some(response) = request_from_leader(host, until, attempt).await.transpose()? {
                 return Ok(response);
             }
             (RETRY_INTERVAL, engine::Error::Timeout)
@@ -220,11 +220,10 @@ pub async fn leaders_time_to_live(
     }
 }
 
-/// Makes an `attempt`, with its time limit, and returns the first response. None if all have failed, or at the time `until`.
+/// Sends a request to the leader by calling `attempt` with the time that is left, and returns the first response. Returns `None` if all attempts have failed, or at the time `until`.
 ///
-/// Another attempt begins as soon as there is another leader, and after each election timeout. The earlier ones go on, since they
-/// may only be slow.
-pub(crate) async fn ask_leader<T, F: Future<Output = Option<T>>>(
+/// Another attempt begins as soon as there is another leader, and after each election timeout. Earlier attempts keep running, since they may only be slow.
+pub(crate) async fn request_from_leader<T, F: Future<Output = Option<T>>>(
     host: &impl ServiceHost,
     until: Duration,
     attempt: impl Fn(Duration) -> F,
@@ -268,7 +267,7 @@ pub async fn time_to_live_as_leader(
         _ => LeaseError::NotFound,
     })?;
     let count = if request.keys { lessor.lock().key_count(id) } else { 0 };
-    let keys = if count > PER_LOCK {
+    let keys = if count > ITEMS_PER_LOCK {
         let lessor = Arc::clone(lessor);
         let keys = run_blocking(host.service().settings.spawn_blocking, move || keys_of(&lessor, id));
         keys.await.map_err(|_| engine::Error::Stopped)?
@@ -286,11 +285,11 @@ pub async fn time_to_live_as_leader(
     })
 }
 
-/// The keys of a lease at one moment.
+/// A consistent list of the keys of a lease. It is read in steps, so that the lessor is never locked for long.
 fn keys_of(lessor: &Mutex<Lessor>, id: LeaseId) -> Vec<Bytes> {
     let mut list = lessor.lock().begin_key_list(id);
     loop {
-        let complete = lessor.lock().list_keys(&mut list, PER_LOCK);
+        let complete = lessor.lock().list_keys(&mut list, ITEMS_PER_LOCK);
         if let Some(keys) = complete {
             return keys.into_iter().map(Bytes::from).collect();
         }
@@ -326,11 +325,11 @@ pub async fn list(
     Ok(Listed { response: LeaseLeasesResponse { header: Some(header(host, 0)), leases }, long })
 }
 
-/// All leases by their remaining time, or by ID on a follower. Those that are granted or revoked meanwhile may be missing.
+/// All leases by their remaining time, or by ID on a follower. Leases that are granted or revoked meanwhile may be missing.
 fn all(lessor: &Mutex<Lessor>) -> Vec<LeaseId> {
     let mut all = Vec::new();
     loop {
-        let page = lessor.lock().page(all.last().map(|(_, id)| *id), PER_LOCK);
+        let page = lessor.lock().page(all.last().map(|(_, id)| *id), ITEMS_PER_LOCK);
         if page.is_empty() {
             all.sort_unstable();
             return all.into_iter().map(|(_, id)| id).collect();

@@ -15,8 +15,8 @@
 //! | `host`, `call`, `error` | the traits, the call with its observer, and the errors with their gRPC codes |
 //! | [`consensus`] | proposals and read rounds |
 //! | [`access`], `tokens` | who calls, and whether the call is permitted |
-//! | [`gate`] | the refusal of all keys, by a process whose state is wrong or abandoned |
-//! | `beside_etcd` | requests that must not enter the log while a member runs etcd |
+//! | [`gate`] | refuses requests for keys while this process's state is corrupt or abandoned |
+//! | `mixed_cluster` | requests that must not enter the log while a member runs etcd |
 //! | [`quota`] | the space quota, and its alarm |
 //! | [`tenants`], [`floors`] | the quota of each tenant, and the history that each client may read |
 //! | [`flow`], [`cost`], `encoded_txn` | admission to the memory budget |
@@ -27,10 +27,18 @@
 //! | [`cluster`] | the member list and alarms |
 //! | [`operations`] | the keys that a call touches, for the access log |
 //!
+//! # Terms
+//!
+//! - A *read round* is Raft's ReadIndex: it completes when this member has applied all that was committed before it began.
+//! - A *shard* is one of the single-threaded runtimes that serve connections.
+//! - The *budget* (crate `admission`) limits the memory of all calls in flight. It also schedules expensive work fairly between clients, in *turns*. Work is measured in *keys*: the time to visit one key of the index.
+//! - A *replica* copies a cluster without being a member. For its promotion, the cluster is *fenced* (it refuses writes), and then *hands over* to it.
+//! - A *tenant* is a key prefix with its own quota. While `--keep-history` retains compacted versions, a client's `Compact` only raises its *floor*, the oldest revision that it may read. The *real compaction* follows later.
+//! - `planted::is` enables a deliberate bug, in test builds only. A comment "Planted: name" marks each such place.
+//!
 //! # Which RPCs involve the leader
 //!
-//! A member may be behind, and does not know how far. So it responds alone only if the client accepts stale data, or asks about
-//! this member.
+//! A member may be behind, and does not know how far. So it responds alone only if the client accepts stale data, or queries this member itself.
 //!
 //! | RPC | served |
 //! |---|---|
@@ -46,7 +54,7 @@
 //! | all others, including `Alarm`, `AuthStatus` and `UserGet`, which only read | through the Raft log |
 
 pub mod access;
-mod beside_etcd;
+mod mixed_cluster;
 mod call;
 mod call_times;
 pub mod cluster;

@@ -20,7 +20,7 @@ pub(crate) use places::Places;
 use queue::LockWaiter;
 use session::Session;
 
-/// What locks need besides: watches, and tasks that outlive a canceled call.
+/// What locks need in addition to a [`ServiceHost`]: watches, and tasks that outlive a canceled call.
 pub trait LockHost: ServiceHost + Send + Sync + 'static {
     /// A stream whose watchers are removed when it is dropped.
     type Watch: HubStream + Send + Sync;
@@ -56,8 +56,7 @@ pub async fn unlock(
     Ok(UnlockResponse { header: Session::open(host, call)?.delete(request.key).await?.header })
 }
 
-/// Waits until a member that stops has deleted the keys of its waiting locks and campaigns, which end with their watch streams.
-/// Those keys would otherwise get the lock without their clients knowing. Without a quorum this gives up.
+/// During a shutdown, waits until the keys of this member's waiting locks and campaigns are deleted. Those calls fail when their watch streams close, and their keys would otherwise acquire the lock without their clients knowing. Gives up after two election timeouts, as happens without a quorum.
 pub async fn wait_for_releases(host: &impl ServiceHost) {
     let service = host.service();
     if clock::timeout(host, 2 * service.settings.election_timeout, service.places.released()).await.is_none()

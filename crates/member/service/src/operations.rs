@@ -9,7 +9,7 @@ use bytes::Bytes;
 /// An operation on a key or a range of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyOperation {
-    /// What it does.
+    /// The kind of the operation.
     pub kind: OperationKind,
     /// The key, or the first of the range.
     pub key: Bytes,
@@ -17,7 +17,7 @@ pub struct KeyOperation {
     pub range_end: Bytes,
     /// How many keys a deletion has found.
     pub deleted: i64,
-    /// Where it took effect, if not at the revision of the entry: the call for a lock writes several times.
+    /// The revision at which the operation took effect, or 0 if that is the revision of the call's response. It is set for locks, whose calls write several times.
     pub revision: i64,
     /// In a transaction: the bytes of the keys and values that it sent and returned.
     pub bytes: usize,
@@ -46,12 +46,12 @@ impl KeyOperation {
         Self { range_end, ..Self::on(kind, key) }
     }
 
-    /// Whether it created a revision, if it was executed.
+    /// Whether the operation, if it was executed, has changed keys and so created a revision.
     pub fn has_changed_keys(&self) -> bool {
         self.kind == OperationKind::Put || self.deleted > 0
     }
 
-    /// Whether it writes.
+    /// Whether the operation is a put or a deletion.
     pub fn is_write(&self) -> bool {
         matches!(self.kind, OperationKind::Put | OperationKind::Delete)
     }
@@ -84,7 +84,7 @@ pub(crate) fn named_by(txn: &TxnRequest) -> Vec<KeyOperation> {
     all
 }
 
-/// The operations of a transaction without values, from before it is proposed. Its response shows which were executed.
+/// The operations of both branches of a transaction, without values, copied before it is proposed. The response later shows which were executed.
 pub(crate) struct TxnOperations {
     success: Vec<TxnOperation>,
     failure: Vec<TxnOperation>,
@@ -110,7 +110,7 @@ impl TxnOperations {
         let mut operations = Vec::new();
         self.executed(response, &mut operations);
         if let Some(Body::Long(long)) = body {
-            // Slots are numbered in the order of execution, too.
+            // A long response has one slot of records per operation, in the order of execution, so a slot number is a position in `operations`.
             for (slot, records) in &long.lists {
                 operations.get_mut(*slot).into_iter().for_each(|one| one.bytes += records.bytes());
             }
@@ -119,8 +119,8 @@ impl TxnOperations {
     }
 
     /// As [`TxnOperations::of_body`], for a response that has its records.
-    pub(crate) fn executed(self, answer: Option<&TxnResponse>, into: &mut Vec<KeyOperation>) {
-        let Some(answer) = answer else {
+    pub(crate) fn executed(self, txn_response: Option<&TxnResponse>, into: &mut Vec<KeyOperation>) {
+        let Some(txn_response) = txn_response else {
             for operation in self.success.into_iter().chain(self.failure) {
                 match operation {
                     TxnOperation::One(one) => into.push(one),
@@ -129,8 +129,8 @@ impl TxnOperations {
             }
             return;
         };
-        let branch = if answer.succeeded { self.success } else { self.failure };
-        for (operation, response) in branch.into_iter().zip(&answer.responses) {
+        let branch = if txn_response.succeeded { self.success } else { self.failure };
+        for (operation, response) in branch.into_iter().zip(&txn_response.responses) {
             match (operation, &response.response) {
                 (TxnOperation::One(one), response) => {
                     let (deleted, records) = match response {
@@ -142,8 +142,8 @@ impl TxnOperations {
                     let returned: usize = records.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
                     into.push(KeyOperation { deleted, bytes: one.bytes + returned, ..one });
                 }
-                (TxnOperation::Txn(txn), Some(Response::ResponseTxn(answer))) => {
-                    txn.executed(Some(answer), into)
+                (TxnOperation::Txn(txn), Some(Response::ResponseTxn(txn_response))) => {
+                    txn.executed(Some(txn_response), into)
                 }
                 (TxnOperation::Txn(txn), _) => txn.executed(None, into),
             }
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_branch_that_ran_counts() {
+    fn only_the_executed_branch_is_recorded() {
         use api::etcdserverpb::{DeleteRangeResponse, PutRequest, ResponseOp};
         let op = |request| RequestOp { request: Some(request) };
         let put = |key: &'static str| {
@@ -190,22 +190,22 @@ mod tests {
             failure: vec![put("c")],
             ..TxnRequest::default()
         };
-        let answer = |succeeded, responses: Vec<Response>| TxnResponse {
+        let txn_response = |succeeded, responses: Vec<Response>| TxnResponse {
             succeeded,
             responses: responses.into_iter().map(|one| ResponseOp { response: Some(one) }).collect(),
             ..TxnResponse::default()
         };
         let deleted = DeleteRangeResponse { deleted: 3, ..DeleteRangeResponse::default() };
-        let ran = answer(
+        let ran = txn_response(
             true,
             vec![
                 Response::ResponsePut(Default::default()),
-                Response::ResponseTxn(answer(false, vec![Response::ResponseDeleteRange(deleted)])),
+                Response::ResponseTxn(txn_response(false, vec![Response::ResponseDeleteRange(deleted)])),
             ],
         );
-        let keys = |answer: Option<&TxnResponse>| {
+        let keys = |txn_response: Option<&TxnResponse>| {
             let mut operations = Vec::new();
-            TxnOperations::of(&outer).executed(answer, &mut operations);
+            TxnOperations::of(&outer).executed(txn_response, &mut operations);
             let shown = operations.iter().map(|one| (one.key.clone(), one.deleted));
             shown
                 .map(|(key, deleted)| format!("{}{deleted}", String::from_utf8_lossy(&key)))

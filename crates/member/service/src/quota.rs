@@ -16,15 +16,15 @@ use parking_lot::Mutex;
 use crate::consensus::{execute, propose_anonymously};
 use crate::{Call, Error, ServiceHost, floors};
 
-/// The time between two writes into a full database.
+/// The minimum time between two writes that are exempt from the quota.
 const EXCEPTION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time of the last write into a full database.
+/// The time of the last write that was exempt from the quota.
 #[derive(Default)]
 pub(crate) struct QuotaExceptions(Mutex<Option<Duration>>);
 
 impl QuotaExceptions {
-    /// True once in each interval.
+    /// Claims an exemption. Returns true at most once per [`EXCEPTION_INTERVAL`].
     fn take(&self, now: Duration) -> bool {
         let mut last = self.0.lock();
         let is_due = last.is_none_or(|last| now >= last + EXCEPTION_INTERVAL);
@@ -54,7 +54,7 @@ pub(crate) async fn check(host: &impl ServiceHost, cost: u64) -> Result<(), Erro
         return Ok(());
     }
     let id = host.service().settings.member_id;
-    // A second alarm would only use more space.
+    // If this member has raised the alarm already, another entry would only use more space.
     if !alarmed(host).contains(&id) {
         // The request is refused even if the alarm cannot be raised.
         let _ = Box::pin(propose_anonymously(host, alarm(id, AlarmAction::Activate))).await;
@@ -82,16 +82,16 @@ async fn make_room(host: &impl ServiceHost, cost: u64) -> Result<bool, Error> {
 pub(crate) async fn cut_history(host: &impl ServiceHost) -> Result<bool, Error> {
     let shared = host.shared();
     let cut = shared.cluster.get().tenancy.next_cut(&shared.store, "a member has reached its quota");
-    let Some((note, compaction)) = cut else { return Ok(false) };
-    propose_anonymously(host, note).await??;
+    let Some((cut_record, compaction)) = cut else { return Ok(false) };
+    propose_anonymously(host, cut_record).await??;
     match propose_anonymously(host, compaction).await? {
-        // Another write may have been faster.
+        // `Compacted` means that a concurrent write has already made the same compaction.
         Ok(_) | Err(Rejection::Compacted) => Ok(true),
         Err(rejection) => Err(rejection.into()),
     }
 }
 
-/// Executes a transaction that writes, within the quota or as the exception for a compaction's counter.
+/// Executes a transaction that writes. It must fit the quota, unless it only updates kube-apiserver's compaction counter.
 pub(crate) async fn execute_txn(
     host: &impl ServiceHost,
     call: &Call,
@@ -99,7 +99,7 @@ pub(crate) async fn execute_txn(
 ) -> Result<(ResponseHeader, Body), Error> {
     let cost = apply::quota::txn_cost(&request);
     let is_full = || !has_room(host, cost) || host.shared().alarms.get().no_space();
-    if apply::quota::counts(&request) && is_full() && host.service().quota_exceptions.take(host.now()) {
+    if apply::quota::is_counter_update(&request) && is_full() && host.service().quota_exceptions.take(host.now()) {
         return Box::pin(execute_despite_alarm(host, call, request)).await;
     }
     check(host, cost).await?;
@@ -117,7 +117,7 @@ async fn execute_despite_alarm(
         clear.push(propose_anonymously(host, alarm(id, AlarmAction::Deactivate)));
         raise.push(propose_anonymously(host, alarm(id, AlarmAction::Activate)));
     }
-    // Each is submitted when it is first polled, so they enter the log in this order and without a gap.
+    // Each proposal is submitted when it is first polled, so the entries enter the log in this order: clear, write, raise. Nothing of this thread comes between them.
     let ((_, outcome), _) = join(join(join_all(clear), execute(host, call, request)), join_all(raise)).await;
     outcome
 }

@@ -28,7 +28,7 @@ impl Selection {
     /// The number of records, and their bytes in a response.
     pub fn extent(&self) -> (usize, usize) {
         let records = &self.selected.records;
-        // Each has a tag of one byte, and its length as a varint.
+        // Each record is preceded by a tag of one byte, and by its length as a varint.
         let encoded = |length: usize| 2 + (length | 1).ilog2() as usize / 7 + length;
         (records.len(), records.lengths().map(encoded).sum())
     }
@@ -125,7 +125,7 @@ pub async fn begin_stream(
     Ok(caller)
 }
 
-/// Selects records on this thread, or in its turn on another if that may take long. `now` is advanced to the end.
+/// Selects the records of a range in the index. A short selection runs on this thread, and a long one waits for its turn on another thread. `now` has the time of the start, and is set to the time of the end.
 pub async fn select(
     host: &impl ServiceHost,
     request: &RangeRequest,
@@ -139,7 +139,7 @@ pub async fn select(
             let flow = Box::new(flow());
             flow.pace(cost.keys).await;
         }
-        // Only sorting by value reads rows.
+        // A selection reads rows, and so can miss the caches, only if it sorts by value.
         let repeat = |query| {
             let store = store.clone();
             flow().read_disk(cost.bytes, query, move |query| store.select(query))

@@ -3,6 +3,8 @@
 //! The renewals of a batch share one read round at the leader, one log entry if checkpoints must be cleared, and one request if
 //! another member leads.
 //!
+//! A lease's *checkpoint* is its remaining TTL as recorded in the log, from which a new leader continues. A renewal must clear the checkpoint first.
+//!
 //! A renewal is acknowledged only after a majority has confirmed the leader's term, in a read round that began after the request.
 //! The leader's revocations and checkpoints are bound to its term, so those of a deposed leader have no effect.
 
@@ -17,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::consensus::propose_anonymously;
-use crate::leases::{LeaseError, PER_LOCK};
+use crate::leases::{LeaseError, ITEMS_PER_LOCK};
 use crate::{RequestEvent, ServiceHost};
 pub(crate) use forwarding::ForwardedRenewals;
 pub use forwarding::forward;
@@ -28,25 +30,25 @@ pub const MAX_FORWARDED: usize = 5_000;
 /// The interval at which the renewal of an expired lease checks whether it has been revoked.
 pub(crate) const EXPIRED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The checkpoints that one entry clears: about 200 kB, and a few milliseconds of the apply thread.
+/// The most checkpoints that one entry clears. Such an entry has about 200 kB, and occupies the apply thread for a few milliseconds.
 const CLEARINGS_PER_ENTRY: usize = 10_000;
 
-/// The most bytes of a cleared checkpoint, by which `--max-request-bytes` limits their number.
+/// The maximum encoded size of one cleared checkpoint. It keeps an entry within `--max-request-bytes`.
 const CLEARING_BYTES: usize = 32;
 
 /// The result of the renewal of one lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewed {
-    /// It has its whole time to live again, in seconds.
+    /// The lease has its full TTL again, which is this many seconds.
     For(i64),
     /// There is no such lease.
     NotFound,
-    /// It has expired, but it exists until its revocation is applied. Retry before responding to the client.
+    /// The lease has expired, but it exists until its revocation is applied. Retry before responding to the client.
     Expired,
 }
 
 impl Renewed {
-    /// The time to live in the leader's response to another member.
+    /// Encodes the result as the TTL in the leader's response to another member.
     pub fn ttl(self) -> i64 {
         match self {
             Renewed::For(ttl) => ttl,
@@ -67,13 +69,13 @@ impl Renewed {
 
 /// Renews leases, here or at the leader. The results are in the order of `ids`. Checks no permissions.
 pub async fn renew(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>, LeaseError> {
-    // A replica forwards to the successor.
+    // After a handover, the members renew no leases. A replica still does, by forwarding to the promoted cluster.
     if crate::consensus::has_handed_over(host) && host.as_replica().is_none() {
         return Err(LeaseError::NotPrimary);
     }
     if host.status().is_leader() {
         match renew_as_leader(host, ids, None).await {
-            // There is another leader by now.
+            // This member has lost the leadership meanwhile, so the renewal is forwarded below.
             Err(LeaseError::NotPrimary) => {}
             result => return result,
         }
@@ -95,7 +97,7 @@ pub async fn renew(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>,
 
 /// Renews leases by this member's clock, or returns [`LeaseError::NotPrimary`].
 ///
-/// `confirms`: the term that the caller confirms with a read round of its own. A lease that exists here then needs no other round.
+/// `confirms` is a term that the forwarding member confirms with a read round of its own. If that is the current term, a lease that exists here is renewed without another round.
 pub async fn renew_as_leader(
     host: &impl ServiceHost,
     ids: &[i64],
@@ -103,7 +105,7 @@ pub async fn renew_as_leader(
 ) -> Result<Vec<Renewed>, LeaseError> {
     let lessor = &host.shared().lessor;
     // A lease must not expire while its renewal waits for a slow read round.
-    for part in ids.chunks(PER_LOCK) {
+    for part in ids.chunks(ITEMS_PER_LOCK) {
         let (mut lessor, now) = (lessor.lock(), host.now());
         part.iter().for_each(|&id| lessor.defer_expiry(LeaseId(id), now));
     }
@@ -124,7 +126,7 @@ pub async fn renew_as_leader(
             return Err(LeaseError::NotPrimary);
         }
         let Some(primary_term) = primary_term else {
-            // Just elected: the entry that read rounds wait for also starts the clocks of leases.
+            // This member was not the primary before the round. If it was just elected, it is now: the round waits for the first entry of the term, which also makes the lessor the primary.
             match lessor.lock().is_primary() {
                 true => continue,
                 false => return Err(LeaseError::NotPrimary),
@@ -134,7 +136,7 @@ pub async fn renew_as_leader(
             host.sleep(failpoints::delay("beforeCheckpointInLeaseRenew")).await;
         }
         let (mut checkpointed, mut unknown) = (Vec::new(), Vec::new());
-        for part in waiting.chunks(PER_LOCK) {
+        for part in waiting.chunks(ITEMS_PER_LOCK) {
             let mut lessor = lessor.lock();
             for &at in part {
                 results[at] = match lessor.renew(primary_term, LeaseId(ids[at]), host.now()) {
@@ -148,7 +150,7 @@ pub async fn renew_as_leader(
                     }
                     Err(lease::Error::Expired) => Renewed::Expired,
                     Err(lease::Error::NotPrimary) => return Err(LeaseError::NotPrimary),
-                    // A follower may have applied its grant first.
+                    // No round has run here, so the forwarding follower may have applied the lease's grant before this leader. The lease is retried after a round.
                     Err(_) if is_confirmed => {
                         unknown.push(at);
                         continue;
@@ -193,7 +195,7 @@ async fn clear_checkpoints(host: &impl ServiceHost, ids: Vec<i64>) -> Result<(),
     let service = host.service();
     service.clearings.waiting.lock().extend(ids);
     let _proposing = service.clearings.proposing.lock().await;
-    // Empty if the previous entry had these leases. If that entry failed, the renewal finds the checkpoint again.
+    // The list is empty if the previous entry has included these leases. If that entry failed, the renewal finds the checkpoint again and retries.
     let ids = std::mem::take(&mut *service.clearings.waiting.lock());
     let per_entry = (service.settings.max_request_bytes / CLEARING_BYTES).clamp(1, CLEARINGS_PER_ENTRY);
     for part in ids.chunks(per_entry) {

@@ -1,4 +1,4 @@
-//! The clients that renew leases through this member. They identify the holder of a lock whose author was lost in a restart.
+//! Remembers which client last renewed each lease through this member. This identifies the holder of a lock when the record of who wrote the lock's key was lost in a restart.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,10 +8,10 @@ use parking_lot::Mutex;
 
 use crate::CallObserver;
 
-/// How many leases are remembered. Beyond that all are forgotten, and those in use return with their next renewal.
-const KEPT: usize = 30_000;
+/// How many leases are remembered. When the map is full it is cleared, and the leases in use return with their next renewal.
+const MAX_LEASES: usize = 30_000;
 
-/// The characters of a user name that are remembered.
+/// The most characters of a user name that are remembered.
 const NAME_LENGTH: usize = 64;
 
 /// The user and the address of the last renewal of each lease.
@@ -23,7 +23,7 @@ impl Renewers {
         let ((_, mut user), address) = (caller.client(), caller.address().map(|address| address.ip()));
         user.truncate(user.char_indices().nth(NAME_LENGTH).map_or(user.len(), |(at, _)| at));
         let mut known = self.0.lock();
-        if known.len() >= KEPT {
+        if known.len() >= MAX_LEASES {
             known.clear();
         }
         known.extend(leases.iter().map(|&lease| (lease, (user.clone(), address))));

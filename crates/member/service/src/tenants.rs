@@ -1,18 +1,18 @@
-//! The limits of tenants, which are checked before the log and raise no alarm. The quota limits what a tenant has, and `throttle`
-//! how fast it adds versions.
+//! Enforces the limits of tenants before a write is proposed. These limits raise no alarm. The quota limits a tenant's size, and `throttle` limits how fast it adds versions.
 //!
 //! A tenant's size is that of its existing keys in the index, plus the writes of this process that are in flight. Several members
 //! can therefore exceed a quota together, by what they have in flight.
 //!
+//! The *ceiling* is a tenth above the quota. The room above the quota lets Kubernetes make the small updates that it needs in order to delete objects.
+//!
 //! | size after the write | accepted |
 //! |---|---|
 //! | up to the quota | all writes |
-//! | up to the ceiling | those that add at most `SMALL_GROWTH`, and no key but a `HEARTBEAT` |
+//! | up to the ceiling | those that add at most `SMALL_GROWTH`, and no key but a `SMALL_LEASED_KEY` |
 //! | up to twice the ceiling | those that add at most `DELETION_MARK`, and no key |
 //! | any | those that make nothing larger |
 //!
-//! Measuring a prefix takes as long as a tenth of a put. So a tenant is measured again only once all writes since, of any tenant,
-//! could have filled it.
+//! Measuring a tenant's size costs a tenth of a put. So a tenant is measured again only when the writes since its last measurement, to any keys, could have filled its quota.
 
 mod throttle;
 
@@ -38,19 +38,17 @@ use smallvec::SmallVec;
 use self::throttle::{Attempt, LONGEST_WAIT, Throttle};
 use crate::{Call, Error, ServiceHost, access, floors, quota};
 
-/// The interval at which a write that waits is tried again.
+/// The interval at which a throttled write is retried.
 const RETRY: Duration = Duration::from_millis(50);
 
 /// The bytes that a write may add to a full tenant, such as the status of a namespace that is being deleted.
 const SMALL_GROWTH: u64 = 1_024;
 
-/// Kubernetes needs about a hundred bytes to mark an object as deleted. That has room of its own, which the updates of controllers
-/// do not use up.
+/// The bytes that a write may add to a tenant above its ceiling. Kubernetes needs about a hundred bytes to mark an object as deleted. This room is separate, so that the updates of its controllers cannot use it up.
 const DELETION_MARK: u64 = 256;
 
-/// A new key with a lease and at most so many bytes counts as small growth. That is a lock, or the address that kube-apiserver
-/// publishes at its start, without which no controller could reach it to delete objects. Events are longer.
-const HEARTBEAT: usize = 256;
+/// A new key with a lease counts as small growth if its key and value have at most this many bytes. Such a key is a lock, or the address that kube-apiserver publishes at its start, without which no controller could reach it to delete objects. Kubernetes events also have leases, but are longer.
+const SMALL_LEASED_KEY: usize = 256;
 
 /// What this process counts for each tenant.
 #[derive(Default)]
@@ -59,7 +57,7 @@ pub(crate) struct Meters(RwLock<Metered>);
 #[derive(Default)]
 struct Metered {
     tenants: Arc<Tenants>,
-    /// By the position of their tenant.
+    /// One meter per tenant, in the order of `tenants`.
     meters: Vec<Arc<Meter>>,
 }
 
@@ -67,9 +65,9 @@ struct Metered {
 struct Meter {
     /// The tenant is within its quota at least until [`Shared::growth`] reaches this.
     safe_until: AtomicU64,
-    /// The most that the writes in flight add.
+    /// An upper bound for the bytes that the writes in flight add to the tenant's size.
     in_flight: AtomicU64,
-    /// The bytes of their versions.
+    /// The bytes of the new versions that the writes in flight create, including those that only replace a value.
     writing: AtomicU64,
     throttle: Throttle,
     delays: AtomicU64,
@@ -99,7 +97,7 @@ impl Meters {
     }
 }
 
-/// The bytes that a write counts for in its tenants, until this is dropped.
+/// Counts a write as in flight in the meters of its tenants, until this is dropped.
 #[derive(Default)]
 pub(crate) struct Reservation(SmallVec<[Share; 1]>);
 
@@ -116,7 +114,7 @@ impl Drop for Share {
     }
 }
 
-/// What keeps a write out of the log.
+/// The limit that delays or refuses a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Limit {
     Quota,
@@ -129,7 +127,7 @@ enum Limit {
 #[derive(Clone, Copy)]
 pub(crate) enum Write<'a> {
     Put(&'a PutRequest),
-    /// Both branches count.
+    /// A transaction, of which the puts in both branches count.
     Txn(&'a TxnRequest),
 }
 
@@ -146,7 +144,7 @@ impl Write<'_> {
     }
 }
 
-/// Waits until the tenants of a write may make it, and counts it in their limits. Keep the result until the write is applied.
+/// Waits until the limits of the affected tenants allow a write, and counts it against them. Keep the result until the write is applied.
 pub(crate) async fn admit(
     host: &impl ServiceHost,
     call: &Call,
@@ -158,7 +156,7 @@ pub(crate) async fn admit(
     Box::pin(admit_later(host, call, write)).await
 }
 
-/// Whether removing kept history would make room. Nobody is slowed for space then.
+/// Whether removing kept history would free space. In that case the history is removed, and no tenant is refused for lack of space.
 fn has_kept_history(shared: &Shared) -> bool {
     shared.cluster.read(|cluster| cluster.tenancy.highest_floor()) > shared.store.compact_revision()
 }
@@ -169,7 +167,7 @@ async fn admit_later(host: &impl ServiceHost, call: &Call, write: Write<'_>) -> 
         Write::Txn(txn) => permission::txn(txn),
     };
     access::allow_before_limit(host, call, &needs).await?;
-    // Through another member, the client may have made room or created the key.
+    // This member may lag: the client may have deleted keys, or created this key, through another member.
     host.read_index().await?;
     let began = host.now();
     let shared = host.shared();
@@ -188,7 +186,7 @@ async fn admit_later(host: &impl ServiceHost, call: &Call, write: Write<'_>) -> 
                 call.record(|details| details.times.is_throttled = true);
                 host.sleep(RETRY).await;
             }
-            // Space wins over history.
+            // Kept history is removed before a write is refused for lack of space.
             Limit::Space if can_cut => {
                 quota::cut_history(host).await?;
                 host.remove_compacted(shared.store.compact_revision(), true).await;
@@ -203,7 +201,7 @@ async fn admit_later(host: &impl ServiceHost, call: &Call, write: Write<'_>) -> 
     }
 }
 
-/// The error has the meter of the tenant that holds the write back.
+/// Makes one attempt to admit a write. The error has the limit that was hit, and the meter of the tenant that hit it.
 fn reserve(
     host: &impl ServiceHost,
     call: &Call,
@@ -212,8 +210,8 @@ fn reserve(
     can_cut: bool,
 ) -> Result<Reservation, (Limit, Arc<Meter>)> {
     let (shared, mut reservation) = (host.shared(), Reservation::default());
-    // An undo must not stop halfway.
-    let ignores_rates = floors::is_from_tool(host, call);
+    // Write rates do not apply to `cairn undo`, which must not stop halfway.
+    let ignores_rates = floors::may_read_kept_history(host, call);
     let Some(metered) = host.service().meters.current(shared) else { return Ok(reservation) };
     // The position of each tenant of the write, and the most that the write can add to it.
     let mut costs: SmallVec<[(usize, u64); 2]> = SmallVec::new();
@@ -228,7 +226,7 @@ fn reserve(
     });
     for (at, most) in costs {
         let (tenant, meter) = (&metered.tenants[at], &metered.meters[at]);
-        // Read before the growth and the size, so that a write that ends meanwhile is counted twice rather than not at all.
+        // `in_flight` is read before the growth and the size, so that a write that is applied meanwhile is counted twice rather than not at all.
         let in_flight = meter.in_flight.load(Acquire);
         let growth = shared.growth.load(Acquire);
         let mut cost = most;
@@ -254,7 +252,7 @@ fn reserve(
     Ok(reservation)
 }
 
-/// The bytes that a write adds to a tenant of this size, if it may.
+/// The bytes that a write adds to a tenant of this `size`, or `None` if the table in the module's header refuses the write.
 fn admitted_growth(store: &Store, tenant: &Tenant, size: u64, write: Write<'_>) -> Option<u64> {
     let (mut growth, mut limit, revision) =
         (0, tenant.ceiling.saturating_mul(2), store.current_revision() + 1);
@@ -263,7 +261,7 @@ fn admitted_growth(store: &Store, tenant: &Tenant, size: u64, write: Write<'_>) 
             return;
         }
         let old = store.latest(&put.key);
-        // An existing key keeps its numbers here, so that a value of the same length is no growth.
+        // The estimate reuses the revisions and the version of an existing key, so that a value of the same length counts as no growth.
         let (create_revision, mod_revision, version, lease) = old
             .map_or((revision, revision, 1, put.lease), |(old, _)| {
                 (old.create_revision, old.mod_revision.main, old.version, old.lease)
@@ -271,8 +269,8 @@ fn admitted_growth(store: &Store, tenant: &Tenant, size: u64, write: Write<'_>) 
         let (key, value) = (put.key.clone(), put.value.clone());
         let new = KeyValue { key, create_revision, mod_revision, version, value, lease };
         growth += new.encoded_len().saturating_sub(old.map_or(0, |(_, length)| length)) as u64;
-        let is_heartbeat = put.lease != 0 && put.key.len() + put.value.len() <= HEARTBEAT;
-        if growth > SMALL_GROWTH || old.is_none() && !is_heartbeat {
+        let is_small_leased_key = put.lease != 0 && put.key.len() + put.value.len() <= SMALL_LEASED_KEY;
+        if growth > SMALL_GROWTH || old.is_none() && !is_small_leased_key {
             limit = tenant.quota;
         } else if growth > DELETION_MARK || old.is_none() {
             limit = limit.min(tenant.ceiling);

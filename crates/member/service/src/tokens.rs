@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use auth::{Auth, Caller, Error, Jwt, SimpleTokens, TOKEN_LETTERS, TOKEN_LETTERS_COUNT};
 
-/// A type of tokens, which should be the same on all members.
+/// The type of tokens, which should be the same on all members.
 #[derive(Clone, Debug, Default)]
 pub enum AuthToken {
     /// Random letters that the members store.
@@ -12,7 +12,7 @@ pub enum AuthToken {
     Simple,
     /// Signed tokens.
     Jwt(Jwt),
-    /// None: only certificates identify clients.
+    /// No tokens: only certificates identify clients.
     None,
 }
 
@@ -60,11 +60,10 @@ impl AuthToken {
         }
     }
 
-    /// True if a token was issued after the entries and users that this member knows. It has applied the log up to
-    /// `applied`.
+    /// Whether a token may have been issued after the state that this member has, which is the log up to index `applied`. The member must then catch up before it checks the token.
     pub(crate) fn is_ahead(&self, auth: &Auth, token: &str, applied: u64, now: Duration) -> bool {
         match self {
-            // A token contains the index of its own entry, or the one before it.
+            // A simple token contains the index of the entry that created it, or the index before that.
             Self::Simple => {
                 let is_late = SimpleTokens::index_of(token).is_some_and(|index| index >= applied);
                 is_late && auth.caller_of_token(token, now).is_none()
@@ -78,7 +77,7 @@ impl AuthToken {
     pub(crate) fn caller(&self, auth: &Auth, token: &str, now: Duration) -> Option<Caller> {
         match self {
             Self::Simple => auth.caller_of_token(token, now),
-            Self::Jwt(jwt) => jwt.caller(token, since_1970()),
+            Self::Jwt(jwt) => jwt.caller(token, unix_time()),
             Self::None => None,
         }
     }
@@ -95,14 +94,14 @@ impl AuthToken {
     pub(crate) fn token(&self, user: &str, revision: u64, simple: String) -> Result<String, Error> {
         match self {
             Self::Simple => Ok(simple),
-            Self::Jwt(jwt) => jwt.sign(user, revision, since_1970()),
+            Self::Jwt(jwt) => jwt.sign(user, revision, unix_time()),
             Self::None => Err(Error::AuthFailed),
         }
     }
 }
 
-/// Signed tokens contain wall-clock times.
-fn since_1970() -> Duration {
+/// The wall-clock time since the Unix epoch, which signed tokens use for their expiry.
+fn unix_time() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
@@ -111,7 +110,7 @@ fn random_letters(fill: impl Fn(&mut [u8]) -> bool) -> Option<String> {
     while letters.len() < TOKEN_LETTERS_COUNT {
         let mut bytes = [0; 2 * TOKEN_LETTERS_COUNT];
         fill(&mut bytes).then_some(())?;
-        // Numbers below 64 that have no letter are skipped, so that all letters are equally likely.
+        // Six random bits select a letter. Values beyond the alphabet are skipped, so that all letters are equally likely.
         let drawn = bytes.iter().filter_map(|byte| TOKEN_LETTERS.get(usize::from(byte & 63)));
         letters.extend(drawn.map(|letter| char::from(*letter)).take(TOKEN_LETTERS_COUNT - letters.len()));
     }

@@ -1,7 +1,6 @@
 //! The Auth service: users, roles, permissions and logins.
 //!
-//! As in etcd, everything goes through the log, reads included, and permissions are checked where it is applied. Passwords are
-//! hashed and the letters of a simple token are drawn before the proposal. No password enters the Raft log or the server log.
+//! As in etcd, everything goes through the log, reads included, and permissions are checked when the entry is applied. Passwords are hashed and the letters of a simple token are generated before the proposal. No password enters the Raft log or the server log.
 
 use api::authpb::permission::Type;
 use api::etcdserverpb::{self as pb, InternalAuthenticateRequest, ResponseHeader};
@@ -15,19 +14,18 @@ use futures_util::future::join;
 
 use crate::access::Reader;
 use crate::consensus::{execute, propose_anonymously};
-use crate::{Call, Error, ServiceHost, beside_etcd, flow, header};
+use crate::{Call, Error, ServiceHost, mixed_cluster, flow, header};
 
-/// How often a password is checked again because users or roles changed during the check.
+/// The most attempts of a login. It is repeated if users or roles change while the password is checked.
 const LOGIN_ATTEMPTS: usize = 16;
 
-/// Defines RPCs that only execute their request, by the names that each changes, the reply that it expects and the fields that it
-/// takes from that.
+/// Defines the RPCs that only pass their request through the log. Each line has the function's name, the request type with the fields that name a changed user or role, the expected reply, and the response with the fields that it takes from that reply.
 macro_rules! logged_rpcs {
     ($($name:ident($request:ident $(, $changed:ident)*): $reply:pat => $response:ident { $($field:ident),* };)+) => {$(
         #[doc = concat!("Executes an `", stringify!($request), "`.")]
         pub async fn $name(host: &impl ServiceHost, call: &Call, request: pb::$request) -> Result<pb::$response, Error> {
             let _in_flight = flow::admit_call(host, call, b"", || 0)?;
-            $(beside_etcd::check_name(host, &request.$changed)?;)*
+            $(mixed_cluster::check_name(host, &request.$changed)?;)*
             match execute(host, call, request).await? {
                 (header, Body::Auth($reply)) => Ok(pb::$response { header: Some(header), $($field),* }),
                 _ => Err(Error::UnexpectedReply),
@@ -67,11 +65,11 @@ async fn change(
 }
 
 fn check_new_name(host: &impl ServiceHost, name: &str) -> Result<(), Error> {
-    beside_etcd::check_name(host, name)?;
+    mixed_cluster::check_name(host, name)?;
     if name.len() > NAME_BYTES { Err(Error::NameTooLong(name.len())) } else { Ok(()) }
 }
 
-/// Takes a password out of a request, and returns its hash as the log stores it.
+/// Removes a password from a request, and returns its hash as the log stores it.
 async fn hash(
     host: &impl ServiceHost,
     call: &Call,
@@ -99,16 +97,15 @@ pub async fn user_add(
 
 /// `Auth/UserChangePassword`.
 ///
-/// Open calls end when their user's hash changes, so an unchanged password keeps its hash. The entry is an ordinary one, which all
-/// releases and etcd apply alike.
+/// A user's open streams are closed when its hash changes. So setting the same password again keeps the current hash. The entry remains an ordinary one, which all releases of Cairn and etcd apply alike.
 pub async fn user_change_password(
     host: &impl ServiceHost,
     call: &Call,
     mut request: pb::AuthUserChangePasswordRequest,
 ) -> Result<pb::AuthUserChangePasswordResponse, Error> {
-    beside_etcd::check_name(host, &request.name)?;
+    mixed_cluster::check_name(host, &request.name)?;
     if !request.password.is_empty() {
-        // Others are refused in the log, and must not learn from the latency whether they have guessed the password.
+        // Only root gets the comparison with the current hash. Other callers are refused when the entry is applied, and must not learn from the latency whether they have guessed the password.
         let root = Reader::of(host, call, &[Need::Root]).ok();
         let current = root.and_then(|_| host.shared().auth.read(|store| store.password_hash(&request.name)));
         let current = current.and_then(|hash| String::from_utf8(hash.to_vec()).ok());
@@ -129,10 +126,9 @@ pub async fn role_add(
 
 /// `Auth/RoleGrantPermission`.
 ///
-/// etcd's members update only the first permission with the same key, and otherwise add one, so an old permission for the same
-/// range could remain. If that permits more than the new one, it is revoked by an entry right before the grant. Nothing else is
-/// revoked, because watches can end between the two entries. The exception is a role for which another member may have another
-/// permission first: any role beside etcd, and a large one in every cluster.
+/// A grant, as etcd applies it, updates only the first permission with the same start key, and otherwise adds a new one. So an old permission for the same range could remain. If that one permits more than the new one, an extra entry revokes it right before the grant.
+///
+/// A revocation is avoided where possible, because watches can be canceled between the two entries. But it is also needed if another member may hold the role's permissions in a different order. That is possible for any role while a member runs etcd, and for a large role in every cluster.
 pub async fn role_grant_permission(
     host: &impl ServiceHost,
     call: &Call,
@@ -140,23 +136,23 @@ pub async fn role_grant_permission(
 ) -> Result<pb::AuthRoleGrantPermissionResponse, Error> {
     host.read_index().await?;
     let new = request.perm.clone().unwrap_or_default();
-    beside_etcd::check_name(host, &request.name)?;
-    request.perm.iter().try_for_each(|new| beside_etcd::check_permission(host, call, new))?;
+    mixed_cluster::check_name(host, &request.name)?;
+    request.perm.iter().try_for_each(|new| mixed_cluster::check_permission(host, call, new))?;
     let has_etcd = host.oldest_etcd().is_some();
     let (kept, unordered) = host.shared().auth.read(|store| {
         (
-            store.permission_kept_beside(&request.name, &new),
+            store.permission_kept_by_grant(&request.name, &new),
             store.permissions_in_unknown_order(&request.name, &new, has_etcd),
         )
     });
     let header = if kept == Some(new.perm_type) || unordered == [new.perm_type] {
-        // An entry would add a copy.
+        // The role has this permission already, and applying the grant could add a duplicate. So nothing is proposed.
         Reader::of(host, call, &[Need::Root])?;
         Some(header(host, 0))
     } else if kept.is_some() && new.perm_type() != Type::Readwrite || !unordered.is_empty() {
         let (role, key, range_end) = (request.name.clone(), new.key, new.range_end);
         let revoke = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
-        // The revocation fails if another client was faster.
+        // The revocation's error is ignored: it fails if another client has revoked the permission first.
         join(change(host, call, revoke), change(host, call, request)).await.1?
     } else {
         change(host, call, request).await?
@@ -176,7 +172,7 @@ pub async fn authenticate(
     log_in(host, call, &name, &password).await
 }
 
-/// Checks a password against the users that this process has, and returns their revision. Logs a wrong one.
+/// Checks a password against this process's copy of the users, and returns the auth revision of that copy. Logs a wrong password.
 pub(crate) async fn check_password(
     host: &impl ServiceHost,
     call: &Call,
@@ -220,7 +216,7 @@ async fn log_in(
         let request =
             InternalAuthenticateRequest { name: name.to_owned(), password: String::new(), simple_token };
         let reply = propose_anonymously(host, request).await??;
-        // Otherwise the password may have changed before the token became valid.
+        // If the auth revision has changed, the password may have changed before the token became valid, so the login is repeated.
         if checked == auth.revision() || is_planted {
             let Body::Auth(AuthReply::Authenticated { user, token, revision }) = reply.body else {
                 return Err(auth::Error::AuthFailed.into());

@@ -1,4 +1,4 @@
-//! Tasks that wait in a shard, and how one that outlives its caller learns that the caller has gone.
+//! The handles with which a task waits in a shard for a proposal or a read round, and the link by which work that outlives its caller learns that the caller has canceled.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use engine::Waiter;
 use tokio::sync::{Notify, oneshot};
 
-/// Connects a caller with work that its cancellation does not drop.
+/// Connects a caller with work that continues when the caller is canceled.
 #[derive(Clone, Default)]
 pub struct CallerLink(Arc<Link>);
 
@@ -17,7 +17,7 @@ struct Link {
 }
 
 impl CallerLink {
-    /// For the caller. Once this is dropped, the work adds nothing to the log.
+    /// Returns a guard for the caller to hold. Once the guard is dropped, the work proposes no further entry.
     pub fn guard(&self) -> impl Drop + Send + use<> {
         struct Guard(Arc<Link>);
 
@@ -31,18 +31,18 @@ impl CallerLink {
         Guard(Arc::clone(&self.0))
     }
 
-    /// Whether the caller has gone.
+    /// Whether the caller has dropped its guard.
     pub fn is_abandoned(&self) -> bool {
         self.0.is_abandoned.load(Ordering::Relaxed)
     }
 
-    /// Completes after [`Waiter::report_lost`].
+    /// Completes when the engine reports that the proposal's leader was lost and its outcome is unknown ([`Waiter::report_lost`]).
     pub(crate) async fn lost(&self) {
         self.0.lost.notified().await;
     }
 }
 
-/// How a task waits. By default it ends with its caller, or at the request timeout.
+/// When a task stops waiting. By default it stops when its caller is canceled, or at the request timeout.
 #[derive(Default)]
 pub struct Wait {
     pub(crate) caller: Option<CallerLink>,

@@ -11,13 +11,12 @@ use watch::{Frame, Hub, StreamId, WatchRequest};
 pub use self::rights::WatchRights;
 use crate::{Error, ServiceHost, floors};
 
-/// A watch stream in the hub of a shard.
+/// A watch stream in a shard's hub, which matches events against all watchers of that shard.
 pub trait HubStream {
     /// Keeps other threads from changing the hub, until the result is dropped.
     fn lock(&self) -> impl Sized {}
 
-    /// Makes this user the owner of the stream's watchers, which end when it may no longer read their keys. Returns the keys that it
-    /// may read.
+    /// Makes this user the owner of the stream's watchers, which are canceled when the user may no longer read their keys. Returns the keys that it may read.
     fn set_user(&self, identity: Identity) -> Readable;
 
     /// Calls `f` with the hub, the stream's ID and the current revision.
@@ -41,12 +40,12 @@ pub fn create(
     let renamed = floors::alias_of_user(host, user, &request.key, &request.range_end)
         .map(|key| WatchCreateRequest { key, ..request.clone() });
     let request = renamed.as_ref().unwrap_or(request);
-    // A check of changed permissions must not run between this one and the creation: it would miss the watcher.
+    // The hub stays locked from the permission check to the creation. A recheck after a change of permissions must not run in between, since it would miss the new watcher.
     let _lock = stream.lock();
     // The hub refuses a negative revision, whatever the permissions.
     let refusal = if request.start_revision < 0 { None } else { permit(stream, identity, request).err() };
     let reason = refusal.map(|refusal| {
-        // As Go prints a status.
+        // The reason has the format in which Go prints a gRPC status, as in etcd.
         let (code, text) = Error::from(refusal).client_error();
         format!("rpc error: code = {code:?} desc = {text}")
     });
@@ -68,7 +67,7 @@ fn permit(
     request: &WatchCreateRequest,
 ) -> Result<(), auth::Error> {
     let identity = identity?;
-    let refusal = if identity.is_nobody() { auth::Error::UserEmpty } else { auth::Error::PermissionDenied };
+    let refusal = if identity.is_anonymous() { auth::Error::UserEmpty } else { auth::Error::PermissionDenied };
     let key: &[u8] = if request.key.is_empty() { b"\0" } else { &request.key };
     if stream.set_user(identity).covers(key, &request.range_end) { Ok(()) } else { Err(refusal) }
 }

@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use crate::endpoints;
 
-/// The header in which a browser says how a page is related to the server.
+/// The header in which a browser states how the page's origin is related to the server's.
 pub(crate) const FETCH_SITE: &str = "sec-fetch-site";
 
 /// The names of a flag's list, which may include `*`.
@@ -18,7 +18,7 @@ pub(crate) const FETCH_SITE: &str = "sec-fetch-site";
 pub struct Names(BTreeSet<String>);
 
 impl Names {
-    /// The names of a list.
+    /// Collects the names of a flag's list.
     pub fn new(names: impl IntoIterator<Item = String>) -> Self {
         Self(names.into_iter().collect())
     }
@@ -46,7 +46,7 @@ pub struct Access {
 }
 
 impl Access {
-    /// The refusal of a request with another host.
+    /// Returns the refusal for a request whose `Host` is not allowed, or None if it is.
     pub(crate) fn refuse<B>(&self, request: &Request<B>) -> Option<Response<Bytes>> {
         let host = host_name(host(request));
         if self.hosts.0.is_empty() || self.hosts.has("*") || self.hosts.has(host) {
@@ -72,7 +72,7 @@ pub(crate) fn has_proxy_header(request: &Request<()>) -> bool {
 pub(crate) fn host<B>(request: &Request<B>) -> &str {
     match request.headers().get(HOST) {
         Some(host) => host.to_str().unwrap_or_default(),
-        // In HTTP/2 it is part of the URI.
+        // In HTTP/2 the host is part of the URI.
         None => request.uri().authority().map_or("", http::uri::Authority::as_str),
     }
 }
@@ -90,7 +90,7 @@ pub(crate) fn host_name(host: &str) -> &str {
     }
 }
 
-/// etcd's text, which scripts look for, and which says what to do.
+/// etcd's message for an unknown host, which scripts search for.
 fn unknown_host(host: &str) -> String {
     format!(
         "\netcd received your request, but the Host header was unrecognized.\n\n\
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn only_known_hosts_are_answered() {
+    fn only_allowed_hosts_are_served() {
         let ask = |access: &Access, host: &str| {
             let request = Request::get("/health").header(HOST, host).body(()).unwrap();
             access.refuse(&request).map(|response| response.status().as_u16())

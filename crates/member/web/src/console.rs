@@ -1,7 +1,6 @@
 //! The console: a page for operators, at `/console/`.
 //!
-//! Its files are in the folder `console` beside `src`, and are sent as they are. They contain no data, so they need no
-//! protection: they call the JSON API through [`api`], as their user.
+//! Its files are in the folder `console` beside `src`, and are sent as they are. They contain no data, so they are served without a login. The scripts get all data from the JSON API through [`api`], as the signed-in user.
 
 pub(crate) mod api;
 pub(crate) mod undo;
@@ -69,8 +68,7 @@ const FILES: [(&str, &str, &str); 37] = [
     ("value.js", SCRIPT, include_str!("../console/value.js")),
 ];
 
-/// What a browser may do with the files: run and show them, and let them call this server. Markup never becomes part of the
-/// page, whatever keys and values say (`require-trusted-types-for`), and no other page can show this one.
+/// The security and cache headers of the files. A browser may run and show the files, and let them call this server. Keys and values can never become markup of the page (`require-trusted-types-for`), and no other page can embed this one.
 const HEADERS: [(HeaderName, &str); 6] = [
     (
         CONTENT_SECURITY_POLICY,
@@ -80,7 +78,7 @@ const HEADERS: [(HeaderName, &str); 6] = [
     (X_FRAME_OPTIONS, "DENY"),
     (X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (REFERRER_POLICY, "no-referrer"),
-    // Asked for again each time, and sent again only after an upgrade.
+    // The browser revalidates each file on every use, and downloads it again only after an upgrade.
     (CACHE_CONTROL, "no-cache"),
     (VARY, "accept-encoding"),
 ];
@@ -91,7 +89,7 @@ struct File {
     kind: &'static str,
     text: &'static str,
     gzip: Bytes,
-    /// Changes with the text.
+    /// The `ETag`, which is a hash of the text.
     tag: HeaderValue,
 }
 
@@ -104,8 +102,8 @@ static SENT: LazyLock<Vec<File>> = LazyLock::new(|| {
     sent.collect()
 });
 
-/// The answer to a request for the console; none if it is for something else.
-pub(crate) fn answer<B>(request: &Request<B>) -> Option<Response<Bytes>> {
+/// The response to a request for one of the console's files, or None for any other path.
+pub(crate) fn respond<B>(request: &Request<B>) -> Option<Response<Bytes>> {
     let path = request.uri().path();
     if path == "/console" || path == "/" && is_browser(request) {
         return Some(to_page());
@@ -127,7 +125,7 @@ fn is_browser<B>(request: &Request<B>) -> bool {
 
 fn to_page() -> Response<Bytes> {
     let mut response = error(StatusCode::TEMPORARY_REDIRECT, "Temporary Redirect");
-    // Relative, so that it also works behind a proxy that adds a path.
+    // The location is relative, so that it also works behind a proxy that adds a path prefix.
     response.headers_mut().insert(LOCATION, HeaderValue::from_static("console/"));
     response.headers_mut().insert(VARY, HeaderValue::from_static("accept"));
     response
@@ -166,7 +164,7 @@ mod tests {
     fn every_file_is_served_and_all_are_small() {
         let folder = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/console")).unwrap();
         let names = folder.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-        // For the type checker.
+        // This file is only for the JavaScript type checker.
         let there: BTreeSet<String> =
             names.filter(|name| !name.ends_with(".d.ts") && name != "jsconfig.json").collect();
         let served = FILES.iter().map(|(name, ..)| if name.is_empty() { "index.html" } else { name });

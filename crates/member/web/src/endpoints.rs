@@ -1,4 +1,4 @@
-//! The HTTP paths of the client port.
+//! The plain HTTP paths of the client port: the version, variables, profiles, metrics and health checks.
 
 use std::io::Write as _;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use crate::health;
 use crate::probes::{self, ProbeMetrics, ProbeResult};
 use crate::vars::Vars;
 
-/// Answers a request to the client port.
-pub(crate) async fn answer<B>(
+/// Responds to a request on the client port that is for neither the API nor the console.
+pub(crate) async fn respond<B>(
     member: &Arc<Member>,
     probed: &ProbeMetrics,
     request: &Request<B>,
@@ -29,7 +29,7 @@ pub(crate) async fn answer<B>(
     let path = request.uri().path();
     let query = request.uri().query().unwrap_or_default();
     let response = match (Route::find(Port::Client, path), request.method()) {
-        (Some(Route::ClientVersion), &Method::GET) => server::answer_version(&**member),
+        (Some(Route::ClientVersion), &Method::GET) => server::respond_with_version(&**member),
         (Some(Route::ClientVersion), _) => not_allowed(&Method::GET),
         (Some(Route::Variables), &Method::GET) => {
             let text = serde_json::to_vec_pretty(&Vars::of(member)).unwrap_or_default();
@@ -40,17 +40,17 @@ pub(crate) async fn answer<B>(
             Method::GET => {
                 let seconds = values(query, "seconds");
                 let seconds = seconds.first().map(String::as_str);
-                profile::answer(&path[profile::PREFIX.len()..], seconds, member.memory().spare()).await
+                profile::serve(&path[profile::PREFIX.len()..], seconds, member.memory().spare()).await
             }
             _ => not_allowed(&Method::GET),
         },
-        _ => return answer_monitoring(member, probed, request).await,
+        _ => return respond_to_monitoring(member, probed, request).await,
     };
     response.map(|body| Body::new(Full::new(body)))
 }
 
-/// Answers requests for metrics and health, which may have ports of their own.
-pub(crate) async fn answer_monitoring<B>(
+/// Responds to a request for metrics or health, which may also arrive on a port of their own.
+pub(crate) async fn respond_to_monitoring<B>(
     member: &Arc<Member>,
     probed: &ProbeMetrics,
     request: &Request<B>,
@@ -58,7 +58,7 @@ pub(crate) async fn answer_monitoring<B>(
     let path = request.uri().path();
     let query = request.uri().query().unwrap_or_default();
     let response = match (Route::find(Port::Metrics, path), request.method()) {
-        (Some(Route::Health), &Method::GET) => health_answer(member, query).await,
+        (Some(Route::Health), &Method::GET) => health_response(member, query).await,
         (Some(Route::Health), _) => not_allowed(&Method::GET),
         (Some(Route::Metrics), _) => {
             let kind = "text/plain; version=0.0.4; charset=utf-8";
@@ -76,9 +76,9 @@ pub(crate) async fn answer_monitoring<B>(
             }
         }
         (Some(Route::Probes), method) => match probes::find(path) {
-            Some(asked) if method == Method::GET => {
-                let found = probes::run(member, probed, asked, &values(query, "exclude")).await;
-                probe_answer(path, found, query)
+            Some(selection) if method == Method::GET => {
+                let found = probes::run(member, probed, selection, &values(query, "exclude")).await;
+                probe_response(path, found, query)
             }
             Some(_) => not_allowed(&Method::GET),
             None => not_found(),
@@ -88,7 +88,7 @@ pub(crate) async fn answer_monitoring<B>(
     response.map(|body| Body::new(Full::new(body)))
 }
 
-/// Whether a client accepts answers that are compressed by gzip.
+/// Whether a client accepts responses that are compressed with gzip.
 pub(crate) fn accepts_gzip(headers: &HeaderMap) -> bool {
     let lists = headers.get_all(ACCEPT_ENCODING);
     lists.iter().filter_map(|list| list.to_str().ok()).flat_map(|list| list.split(',')).any(|coding| {
@@ -116,21 +116,20 @@ fn values(query: &str, name: &str) -> Vec<String> {
     pairs.filter(|(key, _)| *key == name).map(|(_, value)| value.to_owned()).collect()
 }
 
-async fn health_answer(member: &Arc<Member>, query: &str) -> Response<Bytes> {
+async fn health_response(member: &Arc<Member>, query: &str) -> Response<Bytes> {
     let serializable = values(query, "serializable").first().is_some_and(|value| value == "true");
     let health = health::check(member, &values(query, "exclude"), serializable).await;
     let text = serde_json::to_string(&health).unwrap_or_default();
     if health.is_good() {
-        // etcd sets no type, and Go adds that of a text.
+        // etcd sets no content type here, so Go's server reports the JSON as plain text.
         return reply(StatusCode::OK, TEXT, text);
     }
     tracing::warn!(output = text, "/health error");
     error(StatusCode::SERVICE_UNAVAILABLE, &text)
 }
 
-/// The answer of `/livez`, `/readyz` and the checks below them: `ok`, with a line for each check if one failed or the query
-/// has `verbose`.
-fn probe_answer(path: &str, found: ProbeResult, query: &str) -> Response<Bytes> {
+/// The response of `/livez`, `/readyz` and the checks below them. It is `ok`, and has a line for each check if one has failed or the query has `verbose`.
+fn probe_response(path: &str, found: ProbeResult, query: &str) -> Response<Bytes> {
     if !found.is_good {
         tracing::error!(path, reason = found.lines, "Health check error");
         return error(StatusCode::SERVICE_UNAVAILABLE, &found.lines);

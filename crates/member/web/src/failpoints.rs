@@ -14,11 +14,10 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 
-/// More than any action of a failpoint.
+/// The longest request body, which is more than any action of a failpoint needs.
 const MAX_BODY: usize = 64 << 10;
 
-/// Serves failpoints until the process ends, and returns the address. It has its own thread, since a failpoint may block all
-/// others.
+/// Serves failpoints until the process exits, and returns the address. It has its own thread, since a failpoint may block all others.
 ///
 /// # Errors
 /// The address is invalid or taken.
@@ -28,10 +27,10 @@ pub fn serve_failpoints(address: &str) -> io::Result<SocketAddr> {
     let address = listener.local_addr()?;
     thread::Builder::new().name("failpoints".to_owned()).spawn(move || {
         runtime.block_on(async {
-            // It ends if there are no file descriptors left.
+            // The loop ends if `accept` fails, as when there are no file descriptors left.
             while let Ok((stream, _)) = listener.accept().await {
                 let connection =
-                    http1::Builder::new().serve_connection(TokioIo::new(stream), service_fn(answer));
+                    http1::Builder::new().serve_connection(TokioIo::new(stream), service_fn(respond));
                 tokio::spawn(async { _ = connection.await });
             }
         });
@@ -39,11 +38,11 @@ pub fn serve_failpoints(address: &str) -> io::Result<SocketAddr> {
     Ok(address)
 }
 
-async fn answer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn respond(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     let (head, body) = request.into_parts();
     let body = Limited::new(body, MAX_BODY).collect().await.map(|body| body.to_bytes()).unwrap_or_default();
     let text = String::from_utf8_lossy(&body);
-    let (status, text) = failpoints::answer(head.method.as_str(), head.uri.path(), &text);
+    let (status, text) = failpoints::handle_request(head.method.as_str(), head.uri.path(), &text);
     let mut response = Response::new(Full::new(text.into()));
     *response.status_mut() = StatusCode::from_u16(status).unwrap_or_default();
     Ok(response)
@@ -66,9 +65,9 @@ mod tests {
             let length = body.len();
             write!(stream, "{head} HTTP/1.1\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}")
                 .unwrap();
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).unwrap();
-            answer
+            let mut response = String::new();
+            stream.read_to_string(&mut response).unwrap();
+            response
         };
         assert!(ask("PUT /afterCommit", "sleep(10)").starts_with("HTTP/1.1 204 "));
         assert!(ask("GET /afterCommit", "").ends_with("\r\n\r\nsleep(10)\n"));

@@ -18,7 +18,7 @@ const LIMIT: usize = 4096;
 /// the size of the pieces in which the body arrives.
 ///
 /// # Panics
-/// The result depends on the pieces, or the JSON that was written does not give the same messages.
+/// The result depends on how the body is split, or the JSON that was written does not parse to the same messages.
 pub fn json(input: &[u8]) {
     let [method, size, body @ ..] = input else { return };
     let reading = Reading::nth(usize::from(*method), LIMIT);

@@ -7,7 +7,7 @@ use mvcc::{KeyRange, RangeQuery};
 use serde::Serialize;
 use server::Member;
 
-/// The answer of `/health`.
+/// The response of `/health`.
 #[derive(Serialize)]
 pub(crate) struct Health {
     health: &'static str,
@@ -40,7 +40,7 @@ pub(crate) async fn check(member: &Arc<Member>, excluded: &[String], serializabl
 fn alarm(member: &Member, excluded: &[String]) -> Option<&'static str> {
     member.alarms().get(AlarmType::None.into()).find_map(|alarm| {
         let kind = AlarmType::try_from(alarm.alarm).unwrap_or(AlarmType::None);
-        // A blocked repair stops no requests, and a failed probe would restart healthy members.
+        // The alarm of a blocked repair is ignored: it stops no requests, and a failed probe would restart healthy members.
         if alarm.alarm == apply::REPAIR_BLOCKED || excluded.iter().any(|name| name == kind.as_str_name()) {
             return None;
         }
@@ -55,18 +55,18 @@ fn alarm(member: &Member, excluded: &[String]) -> Option<&'static str> {
 /// Reads one key, serializable or linearizable.
 pub(crate) async fn read(member: &Arc<Member>, serializable: bool) -> Result<(), String> {
     if !serializable {
-        // Liveness probes read serializably, and a restart does not open the gate.
+        // Only linearizable checks fail at a closed gate. Liveness probes read serializably, and the restart that they would cause does not open the gate.
         if let Some(reason) = member.gate().reason() {
             return Err(reason);
         }
-        // Reads may succeed with the quorum of other members, while writes through this one would hang.
+        // A hanging disk is checked separately. Reads may succeed with the quorum of the other members, while writes through this member would hang.
         if let Some(waited) = member.disk_silence() {
             return Err(format!("the disk of the write-ahead log has not responded for {waited:.1?}"));
         }
         member
             .linearize()
             .await
-            .map_err(|error| server::replica_obstacle(member).unwrap_or_else(|| error.to_string()))?;
+            .map_err(|error| server::replica_lag_reason(member).unwrap_or_else(|| error.to_string()))?;
         if member.cluster().lineage.successor().is_some() {
             return Err(apply::Rejection::Fenced.to_string());
         }

@@ -1,4 +1,4 @@
-//! A member's ports, and when they open.
+//! Serves a member's ports, and decides when each of them opens.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -8,21 +8,21 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use server::{Member, Serving};
 use tls::Listener;
-use transport::{Connections, Dealer, Http2, Port, Protocols, TrafficCounters, queue};
+use transport::{Connections, QueueSender, Http2, Port, Protocols, TrafficCounters, queue};
 
 use crate::access::Access;
-use crate::answer::MemberAnswer;
+use crate::handler::MemberHandler;
 
 /// The sockets of a member.
 #[derive(Default)]
 pub struct Listeners {
-    /// For clients: for all requests, or for gRPC alone if there is `http`.
+    /// The client ports. They serve all requests, or only gRPC if `http` is not empty.
     pub client: Vec<Listener>,
-    /// For clients: for HTTP without gRPC.
+    /// The client ports that serve HTTP without gRPC.
     pub http: Vec<Listener>,
-    /// For metrics and health alone.
+    /// The ports that serve only metrics and health.
     pub metrics: Vec<Listener>,
-    /// For other members.
+    /// The ports for other members.
     pub peer: Vec<Listener>,
 }
 
@@ -68,8 +68,8 @@ pub struct MemberPorts(Arc<Inner>);
 struct Inner {
     member: Arc<Member>,
     connections: Connections,
-    answer: MemberAnswer,
-    /// For the first thread, which accepts.
+    handler: MemberHandler,
+    /// The listeners, until the first thread moves them out. Only that thread accepts connections.
     accepting: Mutex<Option<Listeners>>,
     ready: Box<dyn Fn() + Send + Sync>,
 }
@@ -90,7 +90,7 @@ impl MemberPorts {
         };
         let addresses = listeners.client.iter().chain(&listeners.http).filter_map(Listener::address);
         Self(Arc::new(Inner {
-            answer: MemberAnswer::new(&member, &settings, addresses.map(|address| address.port()).collect()),
+            handler: MemberHandler::new(&member, &settings, addresses.map(|address| address.port()).collect()),
             connections: Connections::new(settings.http2, counters).on(Arc::clone(member.threads())),
             member,
             accepting: Mutex::new(Some(listeners)),
@@ -98,8 +98,7 @@ impl MemberPorts {
         }))
     }
 
-    /// Runs on runtime thread `shard`. The first thread accepts: at once from other members and for
-    /// metrics, and from clients once the member is ready. There, it ends when the member has stopped and all connections have ended.
+    /// Serves the ports on runtime thread `shard`. Only the first thread accepts connections: at once on the peer and metrics ports, and on the client ports once the member is ready. Its future completes when the member has stopped and all connections have closed. On other threads the future completes at once.
     pub fn serve(self, shard: usize) -> Serving {
         Box::pin(self.serve_shard(shard))
     }
@@ -112,16 +111,16 @@ impl MemberPorts {
     async fn serve_shard(self, shard: usize) {
         let listeners = self.0.accepting.lock().take_if(|_| shard == 0);
         let Some(listeners) = listeners else { return };
-        let (dealer, queue) = queue();
+        let (queue_sender, queue) = queue();
         server::serve_peers(Arc::clone(&self.0.member), listeners.peer);
-        tokio::spawn(self.0.answer.services().clone().monitor_leader());
-        tokio::spawn(self.0.answer.services().clone().monitor_load());
-        tokio::spawn(self.0.answer.services().clone().monitor_replica());
+        tokio::spawn(self.0.handler.services().clone().monitor_leader());
+        tokio::spawn(self.0.handler.services().clone().monitor_load());
+        tokio::spawn(self.0.handler.services().clone().monitor_replica());
         for listener in listeners.metrics {
-            let answer = self.0.answer.for_monitoring();
-            self.accept(&dealer, Port { listener, protocols: Protocols::Http, answer }, false);
+            let handler = self.0.handler.for_monitoring();
+            self.accept(&queue_sender, Port { listener, protocols: Protocols::Http, handler }, false);
         }
-        tokio::spawn(self.clone().accept_clients(dealer, listeners.client, listeners.http));
+        tokio::spawn(self.clone().accept_clients(queue_sender, listeners.client, listeners.http));
         tokio::select! {
             biased;
             () = self.0.connections.serve(queue) => {}
@@ -129,8 +128,8 @@ impl MemberPorts {
         }
     }
 
-    /// Accepts clients once the member is ready. The queue ends with the member.
-    async fn accept_clients(self, dealer: Dealer<MemberAnswer>, client: Vec<Listener>, http: Vec<Listener>) {
+    /// Accepts clients once the member is ready. It holds `queue_sender`, which distributes the connections, until the ports close.
+    async fn accept_clients(self, queue_sender: QueueSender<MemberHandler>, client: Vec<Listener>, http: Vec<Listener>) {
         let member = &self.0.member;
         tokio::select! {
             biased;
@@ -138,15 +137,15 @@ impl MemberPorts {
             () = member.ready() => {}
             never = log_wait(member) => match never {},
         }
-        // A later `auth disable` is meant to open the cluster.
+        // This is decided once, at the start, because a later `auth disable` is meant to open the cluster to all clients.
         let is_local_only = server::is_port_unprotected(member);
         let protocols = if http.is_empty() { Protocols::All } else { Protocols::Grpc };
         let client = client.into_iter().map(|listener| (listener, protocols));
         let http = http.into_iter().map(|listener| (listener, Protocols::Http));
         for (listener, protocols) in client.chain(http) {
-            self.accept(&dealer, Port { listener, protocols, answer: self.0.answer.clone() }, is_local_only);
+            self.accept(&queue_sender, Port { listener, protocols, handler: self.0.handler.clone() }, is_local_only);
         }
-        // Without a leader the ports open after a while all the same, but only for operators.
+        // Without a leader the ports open after a timeout, but only for operators. So `ready` is called only once the member has reached its cluster.
         tokio::select! {
             () = member.published() => (self.0.ready)(),
             () = server::ports_closing(member) => return,
@@ -154,14 +153,14 @@ impl MemberPorts {
         server::ports_closing(member).await;
     }
 
-    /// Accepts the connections of a port until the member stops. `is_local_only` holds while authentication is off.
-    fn accept(&self, dealer: &Dealer<MemberAnswer>, port: Port<MemberAnswer>, is_local_only: bool) {
-        let (dealer, member) = (dealer.clone(), Arc::clone(&self.0.member));
+    /// Accepts the connections of a port until the member stops. With `is_local_only`, remote connections are refused while authentication is off.
+    fn accept(&self, queue_sender: &QueueSender<MemberHandler>, port: Port<MemberHandler>, is_local_only: bool) {
+        let (queue_sender, member) = (queue_sender.clone(), Arc::clone(&self.0.member));
         tokio::spawn(async move {
             let wanted = |connection: &tls::Incoming| {
                 !is_local_only || connection.is_local() || member.auth().is_enabled()
             };
-            dealer.accept_if(port, server::ports_closing(&member), wanted).await;
+            queue_sender.accept_if(port, server::ports_closing(&member), wanted).await;
         });
     }
 }
@@ -171,7 +170,7 @@ async fn log_wait(member: &Member) -> Infallible {
     let mut logged = String::new();
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let obstacle = server::replica_obstacle(member).or_else(|| server::voting_obstacle(member));
+        let obstacle = server::replica_lag_reason(member).or_else(|| server::withheld_vote_reason(member));
         let reason = obstacle.unwrap_or_else(|| match member.raft().leader() {
             0 => "there is no leader; a majority of the voting members must run and reach each other"
                 .to_owned(),

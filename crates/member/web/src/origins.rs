@@ -1,10 +1,9 @@
-//! Which web pages may use the API.
+//! Decides which web pages may use the API.
 //!
 //! Any page can make its visitor's browser send a POST request to this port, or open a WebSocket. The browser asks no permission for
 //! either, and presents its client certificate, so the member has to refuse them: [`Origins::admit`].
 //!
-//! A page can also point its own host name to this machine (DNS rebinding). Its requests then have the member's origin, and only the
-//! unknown name reveals them.
+//! A page can also point its own host name to this machine (DNS rebinding). Its requests then count as same-origin, and only the unknown host name reveals them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -21,14 +20,14 @@ use transport::Client;
 use crate::access::{self, Access, FETCH_SITE, Names, host_name};
 use crate::console;
 
-/// Any page can cause refusals. So the log names an origin once in this time, and at most [`MAX_LOGGED`] origins.
+/// The log names each origin once in this time, and at most [`MAX_LOGGED`] origins, because any page can cause refusals.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_LOGGED: usize = 10;
 
 /// The most bytes of a header that are logged. A host name has up to 253.
 const MAX_LOGGED_BYTES: usize = 300;
 
-/// What tells the member's own pages and the admitted ones from all others.
+/// The settings that distinguish the member's own pages and the admitted pages from all others.
 pub(crate) struct Origins {
     /// `--cors`.
     admitted: Names,
@@ -46,7 +45,7 @@ pub(crate) struct Origins {
 struct LoggedOrigins(Vec<(String, Instant)>);
 
 impl LoggedOrigins {
-    /// Adds an origin if it is to be logged now, and returns whether it has.
+    /// Returns whether `origin` should be logged now, and records it if so.
     fn add(&mut self, origin: &str, now: Instant) -> bool {
         self.0.retain(|(_, at)| now.saturating_duration_since(*at) < LOG_INTERVAL);
         let is_due = self.0.len() < MAX_LOGGED && self.0.iter().all(|(logged, _)| logged != origin);
@@ -63,7 +62,7 @@ pub(crate) enum Refusal {
     OtherOrigin,
     /// The origin is `null`, which does not identify a site.
     NullOrigin,
-    /// `Host` is the origin without its port. That is a proxy's own page, or the page of another port.
+    /// `Host` equals the origin without its port. Either a proxy has dropped the port, or the page belongs to another port of the same host.
     PortMissing,
     UnknownName,
 }
@@ -103,7 +102,7 @@ impl Origins {
         }
     }
 
-    /// Decides whether a request may use the JSON API, directly or as the console. `has_login`: a rebound page gains nothing.
+    /// Decides whether a request may use the JSON API, directly or as the console. `has_login` is true if authentication is enabled. DNS rebinding is then not checked, because such a page has no token.
     pub(crate) fn admit(
         &self,
         request: &Request<()>,
@@ -111,11 +110,11 @@ impl Origins {
         has_login: bool,
     ) -> Result<(), Refusal> {
         let headers = request.headers();
-        let verdict = |is_own: bool| if is_own { Ok(()) } else { Err(Refusal::OtherOrigin) };
+        let admit_if = |is_own: bool| if is_own { Ok(()) } else { Err(Refusal::OtherOrigin) };
         // Only browsers send this header, and only to HTTPS and loopback addresses.
         let site = headers.get(FETCH_SITE);
         let Some(origin) = headers.get(ORIGIN) else {
-            return verdict(site.is_none_or(|site| site == "same-origin" || site == "none"));
+            return admit_if(site.is_none_or(|site| site == "same-origin" || site == "none"));
         };
         if self.allowed_origin(request, client).is_some() {
             return Ok(());
@@ -125,13 +124,13 @@ impl Origins {
         let is_same = !host.is_empty() && page.eq_ignore_ascii_case(host);
         let is_console = request.uri().path().starts_with(console::api::PREFIX);
         if !is_browser(headers) {
-            // WebSocket clients make up an origin: the host with any scheme or without its port, localhost, or a URL with a path.
+            // Programs that open WebSockets invent an origin: the host with any scheme or without its port, `localhost`, or a URL with a path.
             let is_portless =
                 page == "localhost" || !page.is_empty() && page.eq_ignore_ascii_case(without_port(host));
-            // A proxy drops the port from the host, or replaces the host and says so.
+            // A proxy may drop the port from the host, or replace the host and add a header that reveals the proxy.
             let is_proxied =
                 without_port(page).eq_ignore_ascii_case(host) || access::has_proxy_header(request);
-            return verdict(
+            return admit_if(
                 is_console || is_same || is_portless || is_proxied || page.len() > 1 && page.ends_with('/'),
             );
         }
@@ -167,8 +166,7 @@ impl Origins {
         }
     }
 
-    /// Whether a browser has reached a port of this member under a name that a stranger may own. Nobody owns an address, or a name
-    /// without a dot. A forwarded port such as 12379 counts as the member's, and any other as a proxy's.
+    /// Whether a browser has reached a port of this member under a name that an attacker may own. An IP address or a name without a dot cannot be owned. A port that equals a client port modulo 10,000, such as 12379, counts as a forwarded port of the member. Any other port counts as a proxy's, and is not checked.
     fn may_be_rebound(&self, host: &str) -> bool {
         let name = host_name(host).to_ascii_lowercase();
         let port = host.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(80);
@@ -190,7 +188,7 @@ impl Origins {
         let origin =
             request.headers().get(ORIGIN).filter(|origin| *origin != "null" || !has_certificate())?;
         let text = origin.to_str().ok()?;
-        // Browsers leave out the scheme's default port, which etcd's form of the flag has.
+        // Browsers leave out the scheme's default port, whereas etcd's form of `--cors` includes it.
         let port = if text.starts_with("https:") { 443 } else { 80 };
         (self.admitted.has(text) || self.admitted.has(&format!("{text}:{port}"))).then(|| origin.clone())
     }
@@ -201,12 +199,12 @@ impl Origins {
         let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
         headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
         headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-        let asked = HeaderValue::from_static("accept, content-type, authorization");
-        headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, asked);
+        let allowed = HeaderValue::from_static("accept, content-type, authorization");
+        headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, allowed);
     }
 }
 
-/// Whether a request with an origin is a browser's. A page may change `User-Agent`, but cannot remove the other two headers.
+/// Whether a request with an origin comes from a browser. A page may change `User-Agent`, but cannot remove `Sec-Fetch-Site` or `Accept-Language`.
 pub(crate) fn is_browser(headers: &HeaderMap) -> bool {
     headers.contains_key(FETCH_SITE)
         || headers.contains_key(ACCEPT_LANGUAGE)

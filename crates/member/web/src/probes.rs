@@ -12,7 +12,7 @@ use server::Member;
 
 use crate::health;
 
-/// One check.
+/// One check of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Probe {
     /// There is no alarm CORRUPT.
@@ -53,16 +53,16 @@ impl Probe {
     }
 }
 
-/// The checks of a path.
+/// The checks that a request's path selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Asked {
+pub(crate) struct Selection {
     /// `livez` or `readyz`.
     kind: &'static str,
     checks: &'static [Probe],
 }
 
-/// The checks of a path; none if it is no path of a probe.
-pub(crate) fn find(path: &str) -> Option<Asked> {
+/// The checks of a path, or None if the path does not belong to a probe.
+pub(crate) fn find(path: &str) -> Option<Selection> {
     let mut parts = path.strip_prefix('/')?.splitn(2, '/');
     let (kind, all) = match parts.next()? {
         "livez" => ("livez", LIVE),
@@ -73,7 +73,7 @@ pub(crate) fn find(path: &str) -> Option<Asked> {
         None => all,
         Some(name) => all.iter().position(|probe| probe.name() == name).map(|at| &all[at..=at])?,
     };
-    Some(Asked { kind, checks })
+    Some(Selection { kind, checks })
 }
 
 /// Metrics of the checks' results.
@@ -113,23 +113,23 @@ pub(crate) struct ProbeResult {
 pub(crate) async fn run(
     member: &Arc<Member>,
     metrics: &ProbeMetrics,
-    asked: Asked,
+    selection: Selection,
     excluded: &[String],
 ) -> ProbeResult {
     let mut found = ProbeResult { is_good: true, lines: String::new() };
-    for check in asked.checks.iter().filter(|check| !excluded.iter().any(|name| name == check.name())) {
+    for check in selection.checks.iter().filter(|check| !excluded.iter().any(|name| name == check.name())) {
         let name = check.name();
         let result = check.run(member).await;
-        metrics.count(asked.kind, name, result.is_ok());
+        metrics.count(selection.kind, name, result.is_ok());
         let _ = match result {
             Ok(()) => writeln!(found.lines, "[+]{name} ok"),
-            Err(words) => {
+            Err(text) => {
                 found.is_good = false;
-                writeln!(found.lines, "[-]{name} failed: {words}")
+                writeln!(found.lines, "[-]{name} failed: {text}")
             }
         };
     }
-    let includes = |check: &str| asked.checks == READY && !excluded.iter().any(|name| name == check);
+    let includes = |check: &str| selection.checks == READY && !excluded.iter().any(|name| name == check);
     if includes("revocation_list")
         && let Some(why) = server::unread_revocation_list(member).await
     {
@@ -140,11 +140,11 @@ pub(crate) async fn run(
         && let Some(backups) = server::backup_health(member)
     {
         let _ = match backups {
-            server::BackupHealth::Good(words) => writeln!(found.lines, "[+]backup ok: {words}"),
-            server::BackupHealth::Unknown(words) => writeln!(found.lines, "[?]backup unknown: {words}"),
-            // A member without backups serves as well as others.
-            server::BackupHealth::Bad(words) => {
-                writeln!(found.lines, "[-]backup failed, which does not affect readiness: {words}")
+            server::BackupHealth::Good(text) => writeln!(found.lines, "[+]backup ok: {text}"),
+            server::BackupHealth::Unknown(text) => writeln!(found.lines, "[?]backup unknown: {text}"),
+            // Failing backups do not fail the probe, because the member serves clients as well as any other.
+            server::BackupHealth::Bad(text) => {
+                writeln!(found.lines, "[-]backup failed, which does not affect readiness: {text}")
             }
         };
     }
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn checks_are_found_by_path() {
-        let found = |path: &str| find(path).map(|asked| (asked.kind, asked.checks));
+        let found = |path: &str| find(path).map(|selection| (selection.kind, selection.checks));
         assert_eq!(found("/livez"), Some(("livez", LIVE)));
         assert_eq!(found("/readyz"), Some(("readyz", READY)));
         assert_eq!(found("/readyz/non_learner"), Some(("readyz", &[Probe::NonLearner][..])));

@@ -18,7 +18,7 @@ pub(crate) struct Vars {
     raft: Raft,
 }
 
-/// Raft's position, ids in hexadecimal.
+/// Raft's status, with IDs in hexadecimal.
 #[derive(Serialize)]
 struct Raft {
     id: String,
@@ -47,7 +47,7 @@ impl Vars {
     pub(crate) fn of(member: &Arc<Member>) -> Self {
         let raft = member.raft_status();
         let hex = |id: Option<u64>| format!("{:x}", id.unwrap_or(0));
-        // Go's names are `State` and the name that is used here.
+        // etcd's name of a role or of a progress state is `State`, followed by the name of the variant here.
         let state = |word: &dyn std::fmt::Debug| format!("State{word:?}");
         let progress = raft.peers.iter().map(|peer| {
             let (matched, next) = (peer.matched.0, peer.next.0);

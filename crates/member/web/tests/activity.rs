@@ -185,7 +185,7 @@ fn large_lists_hot_keys_and_errors_are_named_with_their_clients_and_without_valu
 }
 
 #[test]
-fn a_list_lasts_until_its_client_has_taken_it_or_has_canceled_it() {
+fn a_list_is_timed_until_it_is_read_or_canceled() {
     with_ports(async |address, _, _| {
         let operator = connect(address, "operator").await;
         let mut kv = KvClient::new(operator.clone());

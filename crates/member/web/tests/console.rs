@@ -11,7 +11,7 @@ fn header<'a>(head: &'a str, name: &str) -> &'a str {
 }
 
 #[test]
-fn browsers_get_the_console_and_nobody_else_notices() {
+fn only_browsers_are_redirected_to_the_console() {
     let hosts = Names::new(["good".to_owned()]);
     with_settings(Access { hosts, ..Access::default() }, true, async |client, _peer, _stop| {
         for (request, headers, expected) in [

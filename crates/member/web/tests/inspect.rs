@@ -488,7 +488,7 @@ fn the_log_names_the_author_of_each_revision() {
 
 /// Numbers that a call could take for lengths and counts are no more than a client's wishes.
 #[test]
-fn odd_requests_are_answered() {
+fn unusual_inspect_requests_get_responses() {
     with_member(|channel, _stop| async move {
         let mut inspect = InspectClient::new(channel.clone());
         let put = PutRequest { key: "a/b/c".into(), ..Default::default() };
@@ -511,7 +511,7 @@ fn odd_requests_are_answered() {
 
 /// Only the last seconds are counted. If a stall of the machine has pushed calls out of them, another member is tried.
 #[test]
-fn top_tells_who_did_how_much() {
+fn top_reports_the_load_of_each_client() {
     assert!((0..10).any(|_| top_counts_all_calls()), "the first put was never counted");
 }
 

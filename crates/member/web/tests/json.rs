@@ -32,7 +32,7 @@ fn refused(code: i32, message: &str) -> Value {
 }
 
 #[test]
-fn a_call_is_answered_in_json() {
+fn a_call_gets_a_json_response() {
     with_ports(async |client, _peer, _stop| {
         let (status, put) = call(client, "kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#).await;
         assert_eq!((status, put), (200, json!({"header": {"revision": "2"}})));
@@ -70,7 +70,7 @@ fn a_call_is_answered_in_json() {
 }
 
 #[test]
-fn unknown_paths_are_answered_in_json() {
+fn unknown_paths_get_json_errors() {
     with_ports(async |client, _peer, _stop| {
         let missing = (404, refused(5, "Not Found"));
         for path in ["kv/guess", "kv/rangestream", "", "kv/put/", "KV/put"] {
@@ -88,7 +88,7 @@ fn unknown_paths_are_answered_in_json() {
 
 /// If unread bytes were left, the system would reset the connection, and the last answer might be lost.
 #[test]
-fn an_unneeded_body_is_read_before_the_answer() {
+fn an_unneeded_body_is_read_before_the_response() {
     with_ports(async |client, _peer, _stop| {
         for request in ["PUT /v3/kv/range", "POST /v3/kv/guess", "POST /health", "POST /nowhere"] {
             let mut connection = TcpStream::connect(client).await.unwrap();

@@ -155,7 +155,7 @@ fn each_of_many_compacted_watches_is_canceled_once() {
 
 /// etcd checks the keys that a lease has, and then tells those that it has a moment later.
 #[test]
-fn keys_of_a_lease_are_told_to_those_who_may_read_them_all() {
+fn listing_the_keys_of_a_lease_needs_permission_for_all() {
     with_users(
         |_| (),
         async |channel| {
@@ -256,7 +256,7 @@ async fn refuse(listener: TcpListener, asked: UnboundedSender<()>) {
 
 /// etcd's client may send a write again that was canceled or has timed out, so that it happens twice.
 #[test]
-fn a_write_is_sent_once_whatever_the_answer_is() {
+fn a_write_is_sent_once_whatever_its_response() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

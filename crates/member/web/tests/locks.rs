@@ -198,7 +198,7 @@ fn a_json_client_that_has_disconnected_does_not_get_the_lock() {
 
 /// A session may ask again while it waits, or while it has the lock. What it gives up is the second call.
 #[test]
-fn a_second_call_of_a_session_is_given_up_by_itself() {
+fn a_second_call_of_a_session_is_canceled_independently() {
     with_member(|channel, _stop| async move {
         for id in [1, 2, 3] {
             lease(&channel, id).await;
@@ -232,7 +232,7 @@ fn a_second_call_of_a_session_is_given_up_by_itself() {
 
 /// Calls are given up after any number of steps. The holder keeps the lock, and nobody is left in the queue who waits no more.
 #[test]
-fn a_call_may_be_given_up_at_any_moment() {
+fn a_call_can_be_canceled_at_any_time() {
     with_member(|channel, _stop| async move {
         for id in [1, 2, 3] {
             lease(&channel, id).await;

@@ -64,7 +64,7 @@ async fn put(channel: &Channel, token: &str, key: &'static str) {
 }
 
 #[test]
-fn watches_end_with_the_right_to_read_their_keys_and_others_do_not_notice() {
+fn a_revoked_permission_cancels_only_the_affected_watches() {
     with_users(
         |_| (),
         async |channel| {

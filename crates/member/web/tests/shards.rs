@@ -42,7 +42,7 @@ async fn block_last_shard(member: &Member, time: Duration) -> String {
 
 #[test]
 #[ignore = "needs time"]
-fn watches_get_each_event_once_while_the_member_widens_and_narrows() {
+fn watches_get_each_event_once_while_the_shard_count_changes() {
     let work = async |Running { client, member, .. }| {
         let mut clients = Vec::new();
         let (busy, calm) = ((40, 0, "shard-3"), (0, 100, "shard-1"));

@@ -263,7 +263,7 @@ fn the_name_in_a_certificate_is_the_user() {
 }
 
 #[test]
-fn a_certificate_logs_in_over_json_only_for_a_named_user_without_a_browser_proxy_or_token() {
+fn json_certificate_login_needs_a_listed_user_and_direct_request() {
     use futures_util::{SinkExt as _, StreamExt as _};
     let certificates = Certificates::new();
     let json_cert_users = ["ann", "*", ""].map(str::to_owned).into();
@@ -335,7 +335,7 @@ fn a_missing_or_foreign_client_certificate_is_named_at_once() {
             let advice = client::explain(&settings, &endpoint).await.unwrap();
             assert!(advice.ends_with("--cert and --key"), "{advice}");
             let client = client::Client::connect(&settings).await.unwrap();
-            let error = client.ask(api::etcdserverpb::StatusRequest {}, None).await.unwrap_err();
+            let error = client.call(api::etcdserverpb::StatusRequest {}, None).await.unwrap_err();
             assert_eq!(error.to_string(), advice);
         }
     });

@@ -166,12 +166,12 @@ fn waiting_spans_are_sent_when_the_member_stops() {
 
 /// A batch that the collector never takes would keep all later ones back.
 #[test]
-fn what_the_collector_refuses_is_not_sent_again() {
+fn spans_that_the_collector_refuses_are_not_resent() {
     is_not_sent_again("too-large");
 }
 
 #[test]
-fn what_a_gateway_resets_is_not_sent_again() {
+fn spans_whose_stream_is_reset_are_not_resent() {
     is_not_sent_again("reset-it");
 }
 

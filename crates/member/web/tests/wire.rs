@@ -77,7 +77,7 @@ fn a_client_version_that_is_not_text_is_refused() {
 
 /// A lease that was never granted has no time left, and the stream ends with its requests.
 #[test]
-fn a_keep_alive_of_an_unknown_lease_is_answered() {
+fn a_keep_alive_of_an_unknown_lease_gets_a_response() {
     with_member(|channel, _stop| async move {
         let asked = tokio_stream::iter([7, 8]).map(|id| LeaseKeepAliveRequest { id });
         let mut answers = LeaseClient::new(channel).lease_keep_alive(asked).await.unwrap().into_inner();
@@ -210,7 +210,7 @@ fn a_corrupt_cluster_reads_and_does_not_write() {
 
 /// A lone member answers on its peer port, since others may be about to join.
 #[test]
-fn other_members_are_answered() {
+fn the_peer_port_responds_to_other_members() {
     with_ports(async |client, peer, _stop| {
         // Clients are served once the member is ready, other members before.
         assert_eq!(ask(client, "GET /livez", "").await.0, 200);

@@ -1,4 +1,4 @@
-//! Decides which endpoint gets a call or a stream, and whether it is tried again.
+//! Decides which endpoint gets a call or a stream, and whether it is retried.
 //!
 //! 1. Each attempt goes to the next open connection of the pool, and waits for one if necessary.
 //! 2. A connection on which an attempt broke, or stayed silent for too long, is retired.
@@ -17,30 +17,30 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::{Code, ConnectError, Status};
 
 use crate::connection::Connection;
-use crate::{Client, Error, FailedAttempt, rpc_words};
+use crate::{Client, Error, FailedAttempt, rpc_message};
 
 /// The most attempts for a call.
 pub(crate) const ATTEMPTS: usize = 100;
-/// The pause after a quorum of the endpoints has failed, for a call.
+/// The pause of a call each time that as many attempts have failed as a majority of the endpoints.
 const BACKOFF: Duration = Duration::from_millis(25);
-/// The same for a stream that is reopened, which can cost a login.
+/// The pause that replaces [`BACKOFF`] for a stream that is reopened. It is longer, since reopening can cost a login.
 const STREAM_BACKOFF: Duration = Duration::from_millis(100);
 
 /// How often a request with an unknown outcome is sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Repeat {
-    /// It must not be executed twice.
+    /// The request must not be executed twice.
     Never,
-    /// Enough to get past a failed member, but not to wait long for a quorum.
+    /// Once for each endpoint. That gets past a failed member, but does not wait long for a quorum.
     OncePerEndpoint,
     /// Up to [`ATTEMPTS`] times, as etcd's client repeats reads.
     Often,
-    /// For a stream that continues where the last one ended.
+    /// Without limit, for a stream that continues where the last one ended.
     Always,
 }
 
 impl Repeat {
-    /// What is safe for every request of a method.
+    /// The policy that is safe for every request of `method`.
     pub(crate) fn of(method: Method) -> Repeat {
         if method.is_repeatable() { Repeat::Often } else { Repeat::Never }
     }
@@ -52,12 +52,12 @@ pub(crate) struct Attempts {
     method: Method,
     repeat: Repeat,
     until: Option<Instant>,
-    /// Whether another client waits for the result. It gets an error if there is no connection within `dial_timeout`.
+    /// Whether a proxy forwards the call for its own client. That client gets an error if there is no connection within `dial_timeout`.
     is_forwarded: bool,
     /// The endpoint of the last attempt.
     last: Option<usize>,
     failures: usize,
-    /// The failures with an unknown outcome.
+    /// The number of failures with an unknown outcome.
     unknown: usize,
 }
 
@@ -67,7 +67,7 @@ impl Attempts {
         Attempts { client, method, repeat, until, is_forwarded: false, last: None, failures: 0, unknown: 0 }
     }
 
-    /// For the call of another client.
+    /// The attempts for a call that a proxy forwards.
     pub(crate) fn forwarded(client: &Client, method: Method) -> Attempts {
         Attempts { is_forwarded: true, ..Attempts::new(client, method, Repeat::of(method), None) }
     }
@@ -87,8 +87,7 @@ impl Attempts {
         }
     }
 
-    /// As [`Attempts::run`], for a request that may be executed any number of times. After `patience` without a result, the next
-    /// attempt begins. The earlier ones continue, because their members may only be slow. The first one uses `connection`.
+    /// Runs overlapping attempts, for a request that may be executed any number of times. After `patience` without a result, the next attempt begins. The earlier attempts continue, because their members may only be slow. The first attempt uses `connection`, if it is given.
     pub(crate) async fn race<T, F: Future<Output = Result<T, Status>>>(
         &mut self,
         patience: Duration,
@@ -96,7 +95,7 @@ impl Attempts {
         mut attempt: impl FnMut(Connection) -> F,
     ) -> Result<T, Error> {
         let mut running = FuturesUnordered::new();
-        // The attempt that is not silent yet: the time at which it will be, and its connection.
+        // The newest attempt, while it is within `patience`: when that time ends, and the attempt's connection.
         let mut newest = None;
         loop {
             if let Some(connection) = connection.take() {
@@ -124,7 +123,7 @@ impl Attempts {
         }
     }
 
-    /// As [`Attempts::run`], to open a stream. A stream of several requests is opened again only while none has been read from it.
+    /// Makes attempts to open a stream. A bidirectional stream is retried only if no attempt has consumed any of `requests`.
     pub(crate) async fn open<T, F: Future<Output = Result<T, Status>>>(
         &mut self,
         mut requests: BoxStream<'static, Bytes>,
@@ -152,7 +151,7 @@ impl Attempts {
     /// The connection for the next attempt.
     ///
     /// # Errors
-    /// There is none in time, or the TLS settings are wrong.
+    /// No connection opens in time, or the TLS settings are wrong.
     pub(crate) async fn next(&mut self) -> Result<Connection, Error> {
         let pool = self.client.pool();
         if self.failures > 0 && self.failures.is_multiple_of(pool.names().len() / 2 + 1) {
@@ -166,9 +165,9 @@ impl Attempts {
                 self.last = Some(at);
                 Ok(connection)
             }
-            None if self.is_forwarded => Err(Error::Refused(Status::unavailable(pool.trouble()))),
+            None if self.is_forwarded => Err(Error::Refused(Status::unavailable(pool.connection_error()))),
             None => {
-                self.report(&Status::deadline_exceeded(pool.trouble()));
+                self.report(&Status::deadline_exceeded(pool.connection_error()));
                 Err(Error::Late)
             }
         }
@@ -177,22 +176,22 @@ impl Attempts {
     /// Records the failure of an attempt.
     ///
     /// # Errors
-    /// No attempt may follow.
+    /// The request must not be retried. Returns the error for the caller.
     pub(crate) fn failed(&mut self, connection: &Connection, status: Status) -> Result<(), Error> {
         let is_broken = status.source().is_some();
         if is_broken {
             connection.retire();
         }
         let endpoints = self.client.pool().names().len();
-        // A member adds a reason only to a write that had no effect.
+        // A member adds the reason header only to a write that had no effect.
         let reason = status.metadata().get(api::error::REASON_HEADER);
-        let is_turned_away =
+        let is_declined =
             endpoints > 1 && (reason.is_some() || status.message() == api::error::NOT_PROCESSED);
-        let is_unsent = was_not_processed(&status) || is_turned_away;
-        // A proxy's clients need the text as it is.
+        let is_unsent = was_not_processed(&status) || is_declined;
+        // A proxy passes the status on unchanged, since its clients need etcd's text.
         let reason = reason.filter(|_| !self.is_forwarded);
         let status = match reason.and_then(|reason| reason.to_str().ok()) {
-            // Its code is chosen for Go's client. Callers here retry while a member is unavailable.
+            // The member chose the status code for Go's client. This client's callers retry on `Unavailable`, so that code replaces it.
             Some(reason) => Status::unavailable(reason),
             None => for_caller(&status),
         };
@@ -219,7 +218,7 @@ impl Attempts {
         Err(Error::Refused(status))
     }
 
-    /// Reports a failed attempt, except those of the client's own streams, as in etcd's client.
+    /// Reports a failed attempt to the settings' callback. As in etcd's client, failures of the client's own streams are not reported.
     fn report(&self, status: &Status) {
         if self.is_forwarded || self.method.kind() == MethodKind::Unary {
             let settings = &self.client.inner.settings;
@@ -227,7 +226,7 @@ impl Attempts {
                 endpoint: settings.endpoints.first().map_or("", String::as_str),
                 method: self.method.path(),
                 attempt: self.failures,
-                error: &rpc_words(status),
+                error: &rpc_message(status),
             });
         }
     }
@@ -243,21 +242,21 @@ fn for_caller(status: &Status) -> Status {
     }
 }
 
-/// Whether a stream was ended on its way. A proxy such as HAProxy ends an idle one without a status, or resets it.
+/// Whether a proxy between client and server has closed the stream. HAProxy, for example, closes an idle stream without a status, or resets it.
 fn is_cut(status: &Status) -> bool {
     matches!(status.code(), Code::Cancelled | Code::Internal)
         || status.code() == Code::Unknown && status.message().contains("missing grpc-status")
 }
 
-/// Whether a request was certainly not sent, or was refused by HTTP/2, so that it may be repeated whatever it is.
+/// Whether a request was certainly not sent, or was refused by HTTP/2, so that even a write may be retried.
 fn was_not_processed(status: &Status) -> bool {
     std::iter::successors(status.source(), |error| (*error).source()).any(|error| {
         let is_canceled = error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled);
-        // A server's GOAWAY is the error only of the streams after the last one that it serves.
+        // h2 returns a server's GOAWAY as an error only for the streams that the server will not process.
         let is_refused = error.downcast_ref::<h2::Error>().is_some_and(|error| {
             error.is_remote() && (error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM))
         });
-        // The call that gets the last stream ID of a connection fails before its body is sent. h2 tells that only in words.
+        // The call that gets the last stream ID of a connection fails before its body is sent. h2 reports that only in the error's text.
         let is_last = error.is::<h2::Error>() && error.to_string().ends_with("stream ID overflowed");
         is_canceled || is_refused || is_last || error.is::<ConnectError>()
     })

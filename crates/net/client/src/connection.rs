@@ -1,7 +1,6 @@
-//! One connection to a server, and its life: dialled, greeted by the server, and retired.
+//! One connection to a server. It is first dialled, then *greeted* by the server's first HTTP/2 frame, and finally *retired*, after which it gets no new requests.
 //!
-//! The kernel accepts connections for a frozen process too, a load balancer for one that is gone, and hyper's handshake only writes.
-//! So only the server's first frame shows that a request can be sent.
+//! A successful TCP connect proves little: the kernel accepts connections for a frozen process, a load balancer accepts them for a dead one, and hyper's handshake only writes. So only the server's first frame shows that a request can be sent.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -12,13 +11,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tonic::transport::Channel;
 
-/// The position of the type in an HTTP/2 frame, and the type of a server's first frame.
+/// The offset of the type in an HTTP/2 frame.
 const TYPE_AT: usize = 3;
+/// The type of the frame that a server sends first.
 const SETTINGS: u8 = 4;
 
 /// What has happened to a connection.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Life {
+pub(crate) struct ConnectionState {
     is_greeted: bool,
     is_retired: bool,
 }
@@ -27,51 +27,51 @@ pub(crate) struct Life {
 #[derive(Clone)]
 pub(crate) struct Connection {
     pub(crate) channel: Channel,
-    life: watch::Sender<Life>,
+    state: watch::Sender<ConnectionState>,
 }
 
 impl Connection {
-    /// Waits until the socket that reports to `life` has received the greeting, or never will.
-    pub(crate) async fn after_greeting(channel: Channel, life: watch::Sender<Life>) -> Connection {
-        let _ = life.subscribe().wait_for(|life| life.is_greeted || life.is_retired).await;
-        Connection { channel, life }
+    /// Waits until the socket that reports to `state` has received the greeting, or is retired.
+    pub(crate) async fn after_greeting(channel: Channel, state: watch::Sender<ConnectionState>) -> Connection {
+        let _ = state.subscribe().wait_for(|state| state.is_greeted || state.is_retired).await;
+        Connection { channel, state }
     }
 
     pub(crate) fn is_greeted(&self) -> bool {
-        self.life.borrow().is_greeted
+        self.state.borrow().is_greeted
     }
 
-    /// Makes the pool replace it. Calls under way continue.
+    /// Makes the pool replace the connection. Calls in progress continue.
     pub(crate) fn retire(&self) {
-        self.life.send_modify(|life| life.is_retired = true);
+        self.state.send_modify(|state| state.is_retired = true);
     }
 
     pub(crate) fn is_retired(&self) -> bool {
-        self.life.borrow().is_retired
+        self.state.borrow().is_retired
     }
 
     pub(crate) async fn retired(&self) {
-        let _ = self.life.subscribe().wait_for(|life| life.is_retired).await;
+        let _ = self.state.subscribe().wait_for(|state| state.is_retired).await;
     }
 }
 
 /// A socket that reports the server's greeting, and retires its connection when hyper closes it, as after an unanswered ping.
 pub(crate) struct Observed {
     stream: Stream,
-    life: watch::Sender<Life>,
+    state: watch::Sender<ConnectionState>,
     /// The bytes that were read, counted until the type of the first frame is known.
     read: usize,
 }
 
 impl Observed {
-    pub(crate) fn new(stream: Stream, life: watch::Sender<Life>) -> Observed {
-        Observed { stream, life, read: 0 }
+    pub(crate) fn new(stream: Stream, state: watch::Sender<ConnectionState>) -> Observed {
+        Observed { stream, state, read: 0 }
     }
 }
 
 impl Drop for Observed {
     fn drop(&mut self) {
-        self.life.send_modify(|life| life.is_retired = true);
+        self.state.send_modify(|state| state.is_retired = true);
     }
 }
 
@@ -86,8 +86,8 @@ impl AsyncRead for Observed {
         if self.read <= TYPE_AT {
             let bytes = &buffer.filled()[filled..];
             match bytes.get(TYPE_AT - self.read) {
-                Some(&SETTINGS) => self.life.send_modify(|life| life.is_greeted = true),
-                Some(_) => self.life.send_modify(|life| life.is_retired = true),
+                Some(&SETTINGS) => self.state.send_modify(|state| state.is_greeted = true),
+                Some(_) => self.state.send_modify(|state| state.is_retired = true),
                 None => {}
             }
             self.read += bytes.len();

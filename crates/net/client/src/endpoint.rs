@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 use tower::service_fn;
 
 use super::Settings;
-use super::connection::{Connection, Life, Observed};
+use super::connection::{Connection, ConnectionState, Observed};
 use go_compat::system_words;
 
 /// The shortest time between two pings, as in Go's gRPC. Servers close connections with pings more often than every five
@@ -34,7 +34,7 @@ const GREETING: Duration = Duration::from_secs(20);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Endpoint {
     address: Address,
-    /// Whether it uses TLS; none if the settings decide.
+    /// Whether the endpoint uses TLS; `None` if its scheme leaves that to the settings.
     is_secure: Option<bool>,
 }
 
@@ -72,12 +72,12 @@ impl Endpoint {
             None => (None, text),
         };
         let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-        // A user has no effect there, but people write one.
+        // A user name in the URL is ignored.
         let address = authority.rsplit_once('@').map_or(authority, |(_, address)| address);
         Endpoint { address: Address::Network(address.to_owned()), is_secure }
     }
 
-    /// Whether connections to it use TLS.
+    /// Whether connections to this endpoint use TLS.
     pub(crate) fn is_secure(&self, settings: &Settings) -> bool {
         self.is_secure.unwrap_or(settings.secure)
     }
@@ -85,7 +85,7 @@ impl Endpoint {
     /// Opens a connection, and does the handshake if there is `tls`.
     ///
     /// # Errors
-    /// The server does not answer, or its certificate is refused.
+    /// The server cannot be reached, or its certificate is refused.
     pub(crate) fn dial<'a>(&'a self, tls: Option<&'a Tls>) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(self.dial_unboxed(tls))
     }
@@ -115,20 +115,20 @@ impl Endpoint {
         }
     }
 
-    /// The last second of the validity of the server's certificate, since 1970; none without TLS or an answer.
+    /// When the server's certificate expires, in seconds since 1970; `None` without TLS or if the server cannot be reached.
     pub(crate) async fn certificate_end(&self, settings: &Settings) -> Option<i64> {
         let tls = self.is_secure(settings).then_some(&settings.tls)?;
         timeout(settings.dial_timeout, self.dial(Some(tls))).await.ok()?.ok()?.certificate_end()
     }
 
-    /// Whether the server at an endpoint without TLS speaks it all the same. It then ends connections without a word.
+    /// Whether the server expects TLS although this endpoint is configured without it. Such a server closes plain connections without any error message.
     pub(crate) async fn needs_tls(&self, settings: &Settings) -> bool {
         if self.is_secure(settings) {
             return false;
         }
         match timeout(settings.dial_timeout, self.dial(Some(&settings.tls))).await {
             Ok(Ok(_)) => true,
-            // Whoever shows a certificate, or refuses ours, speaks TLS.
+            // An error about either side's certificate proves that the server speaks TLS.
             Ok(Err(error)) => ["certificate", "alert"].iter().any(|word| error.to_string().contains(word)),
             Err(_) => false,
         }
@@ -137,7 +137,7 @@ impl Endpoint {
     /// Opens a gRPC connection, and waits until the server has greeted or closed it.
     ///
     /// # Errors
-    /// The reason, in the words of Go's client.
+    /// The connection has failed. The message has the form of Go's client.
     pub(crate) async fn connect(&self, settings: &Settings) -> Result<Connection, String> {
         let connected = timeout(GREETING, self.connect_without_limit(settings)).await;
         connected.unwrap_or_else(|_| Err(format!("{self} does not respond")))
@@ -171,22 +171,22 @@ impl Endpoint {
                 .keep_alive_while_idle(settings.keepalive_while_idle);
         }
         let stream =
-            self.dial(is_secure.then_some(&settings.tls)).await.map_err(|error| self.words(&error))?;
-        let life = watch::Sender::new(Life::default());
-        let mut socket = Some(TokioIo::new(Observed::new(stream, life.clone())));
+            self.dial(is_secure.then_some(&settings.tls)).await.map_err(|error| self.dial_error(&error))?;
+        let state = watch::Sender::new(ConnectionState::default());
+        let mut socket = Some(TokioIo::new(Observed::new(stream, state.clone())));
         let lost = format!("the connection to {self} was lost");
-        // The channel calls this again when its connection has broken.
+        // The connector yields the socket only once. The channel calls it again after the connection has broken, and must then fail, since only the pool dials.
         let connector = service_fn(move |_: Uri| {
             std::future::ready(socket.take().ok_or_else(|| io::Error::other(lost.clone())))
         });
         let channel = builder.connect_with_connector(connector).await.map_err(|error| {
             std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string)
         })?;
-        Ok(Connection::after_greeting(channel, life).await)
+        Ok(Connection::after_greeting(channel, state).await)
     }
 
-    /// The message for a failed connection, in the words of Go's client.
-    pub(crate) fn words(&self, error: &io::Error) -> String {
+    /// The message for a failed connection, in the form of Go's client.
+    pub(crate) fn dial_error(&self, error: &io::Error) -> String {
         match (&self.address, error.raw_os_error()) {
             (Address::Network(address), Some(_)) => {
                 format!("dial tcp {address}: connect: {}", system_words(error))
@@ -214,7 +214,7 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
         let client =
             crate::Client::connect(&Settings::default().at(&listener.local_addr()?.to_string())).await;
-        tokio::spawn(async { client?.ask(api::etcdserverpb::StatusRequest {}, None).await });
+        tokio::spawn(async { client?.call(api::etcdserverpb::StatusRequest {}, None).await });
         let socket = listener.accept().await?.0;
         let mut server =
             h2::server::Builder::new().max_send_buffer_size(IN_FLIGHT).handshake::<_, &[u8]>(socket).await?;

@@ -1,4 +1,4 @@
-//! Forwards calls of other clients with their metadata, without decoding messages.
+//! Forwards the calls of a proxy's clients with their metadata, without decoding the messages.
 
 use api::Method;
 use bytes::Bytes;
@@ -12,51 +12,51 @@ use crate::raw::Raw;
 use crate::{Client, Error, path};
 
 impl Client {
-    /// Forwards a unary call. It is repeated at other endpoints if that is safe.
+    /// Forwards a unary call. It is retried at other endpoints if that is safe.
     ///
     /// # Errors
-    /// The cluster refuses it, or cannot be reached within `dial_timeout`.
+    /// The cluster refuses the call, or cannot be reached within `dial_timeout`.
     pub fn forward<'a>(
         &'a self,
         method: Method,
         metadata: &'a MetadataMap,
-        question: Bytes,
+        message: Bytes,
     ) -> BoxFuture<'a, Result<Response<Bytes>, Status>> {
         let attempt = move |connection| {
-            let request = with_metadata(metadata, question.clone());
+            let request = with_metadata(metadata, message.clone());
             async move { self.grpc(&connection).await?.unary(request, path(method), Raw).await }
         };
         Box::pin(async move { Attempts::forwarded(self, method).run(attempt).await.map_err(status) })
     }
 
-    /// Forwards a call with one request and a stream of answers.
+    /// Forwards a call with one request and a stream of responses.
     ///
     /// # Errors
-    /// As [`Client::forward`].
-    pub fn forward_answers<'a>(
+    /// The same as for [`Client::forward`].
+    pub fn forward_server_stream<'a>(
         &'a self,
         method: Method,
         metadata: &'a MetadataMap,
-        question: Bytes,
+        message: Bytes,
     ) -> BoxFuture<'a, Result<Streaming<Bytes>, Status>> {
-        self.forward_stream(method, metadata, Box::pin(stream::iter([question])))
+        self.forward_stream(method, metadata, Box::pin(stream::iter([message])))
     }
 
-    /// Forwards a stream of requests and its answers.
+    /// Forwards a stream of requests and its responses.
     ///
     /// # Errors
-    /// As [`Client::forward`].
+    /// The same as for [`Client::forward`].
     pub fn forward_stream<'a>(
         &'a self,
         method: Method,
         metadata: &'a MetadataMap,
-        questions: BoxStream<'static, Bytes>,
+        requests: BoxStream<'static, Bytes>,
     ) -> BoxFuture<'a, Result<Streaming<Bytes>, Status>> {
-        let attempt = move |connection, questions| {
-            self.stream_at(connection, method, with_metadata(metadata, questions))
+        let attempt = move |connection, requests| {
+            self.stream_at(connection, method, with_metadata(metadata, requests))
         };
         Box::pin(
-            async move { Attempts::forwarded(self, method).open(questions, attempt).await.map_err(status) },
+            async move { Attempts::forwarded(self, method).open(requests, attempt).await.map_err(status) },
         )
     }
 }
@@ -68,7 +68,7 @@ fn with_metadata<T>(metadata: &MetadataMap, message: T) -> Request<T> {
 fn status(error: Error) -> Status {
     match error {
         Error::Refused(status) => status,
-        Error::Settings(words) => Status::failed_precondition(words),
+        Error::Settings(message) => Status::failed_precondition(message),
         Error::Late => Status::deadline_exceeded(error.to_string()),
     }
 }

@@ -1,4 +1,4 @@
-//! Renews leases.
+//! Keeps leases alive, across the failure of a member.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use tonic::Status;
 
 use crate::attempts::{Attempts, Repeat};
 use crate::connection::Connection;
-use crate::{Answers, Client, Error};
+use crate::{Responses, Client, Error};
 
 /// The assumed time to live before the first renewal.
-const FIRST: Duration = Duration::from_secs(5);
+const INITIAL_TTL: Duration = Duration::from_secs(5);
 /// The pause after the cluster has refused a renewal.
 const RETRY: Duration = Duration::from_millis(500);
-/// How long a session that is given up waits for the end of its lease.
+/// How long [`Session::give_up`] waits for the revocation of its lease.
 const GIVE_UP: Duration = Duration::from_secs(2);
 
 /// Renews a lease each time after a third of its time to live. A renewal without a response after another sixth is also sent to the next
@@ -29,16 +29,19 @@ pub struct KeepAlive {
     id: i64,
     open: Option<Open>,
     ttl: Duration,
+    /// When the next renewal is due.
     next: Instant,
+    /// When the lease expires without another renewal.
     end: Instant,
 }
 
-type Open = (mpsc::UnboundedSender<LeaseKeepAliveRequest>, Answers<LeaseKeepAliveResponse>);
+/// An open keep-alive stream: the sender of its requests, and its responses.
+type Open = (mpsc::UnboundedSender<LeaseKeepAliveRequest>, Responses<LeaseKeepAliveResponse>);
 
 impl KeepAlive {
-    /// The first renewal is due at once.
+    /// Begins to renew the lease `id`. The first renewal is due at once.
     pub fn new(client: &Client, id: i64) -> KeepAlive {
-        KeepAlive::with_ttl(client, id, FIRST)
+        KeepAlive::with_ttl(client, id, INITIAL_TTL)
     }
 
     fn with_ttl(client: &Client, id: i64, ttl: Duration) -> KeepAlive {
@@ -47,19 +50,19 @@ impl KeepAlive {
         KeepAlive { client: client.clone(), attempts, id, open: None, ttl, next: now, end: now + ttl }
     }
 
-    /// Waits for the next renewal, and sends it. None if the lease has ended.
+    /// Waits until the next renewal is due, sends it, and returns the response. Returns `None` if the lease has expired or was revoked.
     pub async fn next(&mut self) -> Option<LeaseKeepAliveResponse> {
         sleep_until(self.next).await;
         loop {
-            let connection = self.open.as_ref().map(|(_, answers)| answers.connection.clone());
+            let connection = self.open.as_ref().map(|(_, responses)| responses.connection.clone());
             let attempt = |connection| self.client.renew(connection, self.open.take(), self.id);
             let renewal = self.attempts.race(self.ttl / 6, connection, attempt);
             match timeout_at(self.end, renewal).await.ok()? {
-                Ok((_, answer)) if answer.ttl <= 0 => return None,
-                Ok((open, answer)) => {
-                    let (now, ttl) = (Instant::now(), seconds(answer.ttl));
+                Ok((_, response)) if response.ttl <= 0 => return None,
+                Ok((open, response)) => {
+                    let (now, ttl) = (Instant::now(), seconds(response.ttl));
                     (self.open, self.ttl, self.next, self.end) = (Some(open), ttl, now + ttl / 3, now + ttl);
-                    return Some(answer);
+                    return Some(response);
                 }
                 Err(_) if self.end <= Instant::now() => return None,
                 Err(_) => sleep(RETRY).await,
@@ -79,11 +82,11 @@ impl Client {
     /// The lease does not exist, or the cluster refuses.
     pub async fn keep_alive_once(&self, id: i64) -> Result<LeaseKeepAliveResponse, Error> {
         let mut attempts = Attempts::new(self, Method::LeaseKeepAlive, Repeat::Always, None);
-        let (_, answer) = attempts.run(|connection| self.renew(connection, None, id)).await?;
-        if answer.ttl <= 0 {
+        let (_, response) = attempts.run(|connection| self.renew(connection, None, id)).await?;
+        if response.ttl <= 0 {
             return Err(Error::Refused(Status::not_found(api::Error::LeaseNotFound.message())));
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Renews a lease on the stream `open`, or on a new one.
@@ -93,36 +96,36 @@ impl Client {
         open: Option<Open>,
         id: i64,
     ) -> Result<(Open, LeaseKeepAliveResponse), Status> {
-        let question = LeaseKeepAliveRequest { id };
-        let (questions, mut answers) = match open {
+        let request = LeaseKeepAliveRequest { id };
+        let (requests, mut responses) = match open {
             Some(open) => {
-                // If the stream has ended, its answers have the reason.
-                let _ = open.0.send(question);
+                // If the stream has ended, reading its responses below returns the reason.
+                let _ = open.0.send(request);
                 open
             }
-            None => self.converse(connection, Method::LeaseKeepAlive, question, false).await?,
+            None => self.open_with_sender(connection, Method::LeaseKeepAlive, request, false).await?,
         };
-        let answer = answers.expect().await?;
-        Ok(((questions, answers), answer))
+        let response = responses.expect().await?;
+        Ok(((requests, responses), response))
     }
 }
 
 /// A lease that lives as long as this process renews it.
 pub struct Session {
-    /// Its id.
+    /// The lease's ID.
     pub lease: i64,
     ended: watch::Receiver<bool>,
 }
 
 impl Session {
-    /// Grants a lease, and renews it until this process ends.
+    /// Grants a lease, and renews it until this process exits.
     ///
     /// # Errors
     /// The cluster refuses.
     pub async fn start(client: &Client, ttl: i64) -> Result<Session, Error> {
-        let granted = client.ask(LeaseGrantRequest { ttl, id: 0 }, None).await?;
+        let granted = client.call(LeaseGrantRequest { ttl, id: 0 }, None).await?;
         let (end, ended) = watch::channel(false);
-        let mut renewing = KeepAlive::with_ttl(client, granted.id, seconds(granted.ttl).max(FIRST));
+        let mut renewing = KeepAlive::with_ttl(client, granted.id, seconds(granted.ttl).max(INITIAL_TTL));
         tokio::spawn(async move {
             while renewing.next().await.is_some() {}
             let _ = end.send(true);
@@ -130,13 +133,12 @@ impl Session {
         Ok(Session { lease: granted.id, ended })
     }
 
-    /// Ends the lease, and with it all of its keys, also one whose creation had no answer. If the cluster does not answer
-    /// either, the lease ends by itself, since it is no longer renewed once this process has ended.
+    /// Revokes the lease, which deletes all its keys, including any whose creation got no response. If the revocation gets no response either, the lease expires after this process has exited.
     pub async fn give_up(&self, client: &Client) {
-        let _ = client.ask(LeaseRevokeRequest { id: self.lease }, Some(Instant::now() + GIVE_UP)).await;
+        let _ = client.call(LeaseRevokeRequest { id: self.lease }, Some(Instant::now() + GIVE_UP)).await;
     }
 
-    /// Returns once the lease has ended.
+    /// Returns once the lease has expired or was revoked.
     pub async fn ended(&mut self) {
         let _ = self.ended.wait_for(|ended| *ended).await;
     }

@@ -1,7 +1,9 @@
-//! A client of a cluster. It uses any endpoint that answers, and repeats requests if that is safe.
+//! A gRPC client of a cluster. It uses any endpoint that responds, and retries requests if that is safe.
 //!
-//! `etcdctl` sends its own requests ([`Client::ask`], [`Client::open`]), a proxy forwards those of its clients
-//! ([`Client::forward`], [`Client::forward_stream`]). For all of them, `attempts` chooses the endpoint and decides whether to try again.
+//! `etcdctl` sends its own requests ([`Client::call`], [`Client::open`]), a proxy forwards those of its clients
+//! ([`Client::forward`], [`Client::forward_stream`]). For all of them, `attempts` chooses the endpoint and decides whether to retry. Error messages copy those of etcd's Go client, since scripts parse them.
+//!
+//! A connection is *greeted* once the server's first HTTP/2 frame has arrived, and only then gets requests. A connection that has failed is *retired*: it gets no new requests, and the pool replaces it.
 //!
 //! Only encoding and decoding are generic. The calls work on bytes and return boxed futures, because the body of an `async fn` is
 //! compiled again in every crate that awaits it.
@@ -10,11 +12,11 @@
 //! |---|---|
 //! | `settings` | endpoints, TLS, user, limits |
 //! | `endpoint`, `connection`, `pool` | connections to all endpoints, which are used in turn |
-//! | `attempts` | which endpoint gets a call or a stream, and whether it is tried again |
-//! | `forward` | calls of other clients |
+//! | `attempts` | which endpoint gets a call or a stream, and whether it is retried |
+//! | `forward` | calls that a proxy forwards for its clients |
 //! | `watch`, `lease` | watches and leases that outlive their connections |
 //! | `web` | requests over HTTP/1 |
-//! | `explain` | what is wrong with an endpoint, for people |
+//! | `explain` | a human-readable diagnosis of an endpoint |
 #![forbid(unsafe_code)]
 
 mod attempts;
@@ -68,7 +70,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether it is this error of etcd.
+    /// Whether the server has returned this error of etcd.
     pub fn is(&self, error: api::Error) -> bool {
         matches!(self, Error::Refused(status) if status.message() == error.message())
     }
@@ -88,8 +90,8 @@ impl fmt::Display for Error {
         match self {
             Error::Late => f.write_str("context deadline exceeded"),
             Error::Refused(status) if is_known(status.message()) => f.write_str(status.message()),
-            Error::Refused(status) => f.write_str(&rpc_words(status)),
-            Error::Settings(words) => f.write_str(words),
+            Error::Refused(status) => f.write_str(&rpc_message(status)),
+            Error::Settings(message) => f.write_str(message),
         }
     }
 }
@@ -100,7 +102,7 @@ pub fn is_known(text: &str) -> bool {
 }
 
 /// The text of a status in Go's gRPC.
-fn rpc_words(status: &Status) -> String {
+fn rpc_message(status: &Status) -> String {
     format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
 }
 
@@ -145,7 +147,7 @@ impl Client {
         self.pool().names().to_vec()
     }
 
-    /// The last second of the validity of the first server's certificate, since 1970; none without TLS.
+    /// When the certificate of the first endpoint expires, in seconds since 1970; `None` without TLS or if the endpoint cannot be reached.
     pub async fn certificate_end(&self) -> Option<i64> {
         Endpoint::parse(self.endpoints().first()?).certificate_end(&self.inner.settings).await
     }
@@ -153,9 +155,9 @@ impl Client {
     /// Replaces the endpoints by the client URLs of the cluster's members, without learners. Calls under way are not affected.
     ///
     /// # Errors
-    /// The cluster does not answer.
+    /// The cluster does not respond.
     pub async fn sync_endpoints(&self, until: Option<Instant>) -> Result<(), Error> {
-        let list = self.ask(MemberListRequest { linearizable: true }, until).await?;
+        let list = self.call(MemberListRequest { linearizable: true }, until).await?;
         let started = list.members.into_iter().filter(|member| !member.name.is_empty() && !member.is_learner);
         let endpoints: Vec<String> = started.flat_map(|member| member.client_ur_ls).collect();
         if endpoints.is_empty() || endpoints == self.endpoints() {
@@ -185,15 +187,14 @@ impl Client {
 
     async fn log_in_at(&self, connection: Connection, until: Option<Instant>) -> Result<(), Status> {
         let settings = &self.inner.settings;
-        let question =
+        let message =
             AuthenticateRequest { name: settings.user.clone(), password: settings.password.clone() };
-        let asked =
-            self.ask_at(connection, Method::Authenticate, question.encode_to_vec().into(), until).await;
-        let answer: AuthenticateResponse = match asked {
+        let result = self.call_at(connection, Method::Authenticate, message.encode_to_vec().into(), until).await;
+        let response: AuthenticateResponse = match result {
             Err(status) if status.message() == api::Error::AuthNotEnabled.message() => return Ok(()),
-            answer => decode(answer?.into_inner())?,
+            response => decode(response?.into_inner())?,
         };
-        let token = answer.token.parse().map_err(|_| {
+        let token = response.token.parse().map_err(|_| {
             Status::unknown("the auth token contains characters that are not allowed in a gRPC header")
         })?;
         *self.inner.token.lock().unwrap_or_else(PoisonError::into_inner) = Some(token);
@@ -204,61 +205,60 @@ impl Client {
     ///
     /// # Errors
     /// The deadline has passed, or the cluster refuses the request.
-    pub async fn ask<Q: UnaryRequest>(
+    pub async fn call<Q: UnaryRequest>(
         &self,
-        question: Q,
+        message: Q,
         until: Option<Instant>,
     ) -> Result<Q::Response, Error> {
-        self.ask_bytes(Q::METHOD, question.encode_to_vec().into(), until).await
+        self.call_bytes(Q::METHOD, message.encode_to_vec().into(), until).await
     }
 
-    /// As [`Client::ask`], for a request that is already encoded.
+    /// Sends a request that is already encoded, and is otherwise like [`Client::call`].
     ///
     /// # Errors
-    /// As those of [`Client::ask`].
-    pub async fn ask_bytes<A: Message + Default>(
+    /// The same as for [`Client::call`].
+    pub async fn call_bytes<A: Message + Default>(
         &self,
         method: Method,
-        question: Bytes,
+        message: Bytes,
         until: Option<Instant>,
     ) -> Result<A, Error> {
-        let answer = self.ask_encoded(method, question, Repeat::of(method), until).await?;
-        decode(answer.into_inner()).map_err(Error::Refused)
+        let response = self.call_encoded(method, message, Repeat::of(method), until).await?;
+        decode(response.into_inner()).map_err(Error::Refused)
     }
 
-    /// As [`Client::ask`] without a deadline, for a write that does no harm if it is executed twice, even much later. It is
-    /// repeated if its outcome is unknown.
+    /// Sends a write that does no harm if it is executed twice, even much later. It has no deadline, and is retried if its outcome is unknown.
     ///
     /// # Errors
-    /// As those of [`Client::ask`].
-    pub async fn ask_idempotent<Q: UnaryRequest>(&self, question: Q) -> Result<Q::Response, Error> {
-        let answer = self
-            .ask_encoded(Q::METHOD, question.encode_to_vec().into(), Repeat::OncePerEndpoint, None)
+    /// The same as for [`Client::call`].
+    pub async fn call_idempotent<Q: UnaryRequest>(&self, message: Q) -> Result<Q::Response, Error> {
+        let response = self
+            .call_encoded(Q::METHOD, message.encode_to_vec().into(), Repeat::OncePerEndpoint, None)
             .await?;
-        decode(answer.into_inner()).map_err(Error::Refused)
+        decode(response.into_inner()).map_err(Error::Refused)
     }
 
-    /// As [`Client::ask`], with the metadata of the answer.
+    /// Sends a request like [`Client::call`], and returns the response with its gRPC metadata.
     ///
     /// # Errors
-    /// As those of [`Client::ask`].
-    pub async fn ask_whole<Q: UnaryRequest>(
+    /// The same as for [`Client::call`].
+    pub async fn call_with_metadata<Q: UnaryRequest>(
         &self,
-        question: Q,
+        message: Q,
         until: Option<Instant>,
     ) -> Result<Response<Q::Response>, Error> {
-        let (metadata, answer, extensions) = self
-            .ask_encoded(Q::METHOD, question.encode_to_vec().into(), Repeat::of(Q::METHOD), until)
+        let (metadata, response, extensions) = self
+            .call_encoded(Q::METHOD, message.encode_to_vec().into(), Repeat::of(Q::METHOD), until)
             .await?
             .into_parts();
-        let answer = decode(answer).map_err(Error::Refused)?;
-        Ok(Response::from_parts(metadata, answer, extensions))
+        let response = decode(response).map_err(Error::Refused)?;
+        Ok(Response::from_parts(metadata, response, extensions))
     }
 
-    fn ask_encoded(
+    fn call_encoded(
         &self,
         method: Method,
-        question: Bytes,
+        message: Bytes,
         repeat: Repeat,
         until: Option<Instant>,
     ) -> BoxFuture<'_, Result<Response<Bytes>, Error>> {
@@ -266,15 +266,14 @@ impl Client {
         Box::pin(async move {
             let mut attempts = Attempts::new(self, method, repeat, until);
             let mut retries = 1..ATTEMPTS;
-            // A change of users or roles can also overtake a request that has a certificate instead of a token.
-            // A token that the user has given cannot be renewed.
+            // A request is retried if a change of users or roles has overtaken it, which can also happen with a certificate instead of a token, or if a login can renew its token. A token that the user has given cannot be renewed.
             let is_stale = |error: &Error| {
                 self.inner.settings.token.is_empty() && error.is(api::Error::AuthOldRevision)
                     || self.has_password() && NEED_LOGIN.iter().any(|known| error.is(*known))
             };
             loop {
                 let result =
-                    attempts.run(|connection| self.ask_at(connection, method, question.clone(), until)).await;
+                    attempts.run(|connection| self.call_at(connection, method, message.clone(), until)).await;
                 if !result.as_ref().is_err_and(is_stale) || retries.next().is_none() {
                     return result;
                 }
@@ -285,14 +284,14 @@ impl Client {
         })
     }
 
-    async fn ask_at(
+    async fn call_at(
         &self,
         connection: Connection,
         method: Method,
-        question: Bytes,
+        message: Bytes,
         until: Option<Instant>,
     ) -> Result<Response<Bytes>, Status> {
-        let mut request = self.request(question);
+        let mut request = self.request(message);
         if method == Method::Status && self.inner.settings.confirms_status {
             request.metadata_mut().insert(api::confirmation::HEADER, MetadataValue::from_static("true"));
         }
@@ -302,65 +301,65 @@ impl Client {
         self.grpc(&connection).await?.unary(request, path(method), Raw).await
     }
 
-    /// Opens a stream of requests and answers.
+    /// Opens a stream of requests and responses.
     ///
     /// # Errors
-    /// As [`Client::ask`]. A stream that breaks later is not opened again.
+    /// The same as for [`Client::call`]. A stream that breaks later is not opened again.
     pub async fn open<Q: Message, A: Message + Default>(
         &self,
         method: Method,
-        questions: impl Stream<Item = Q> + Send + 'static,
+        requests: impl Stream<Item = Q> + Send + 'static,
         needs_leader: bool,
-    ) -> Result<Answers<A>, Error> {
-        let questions = questions.map(|question| Bytes::from(question.encode_to_vec())).boxed();
-        let (connection, answers) = self.open_encoded(method, questions, needs_leader).await?;
-        Ok(Answers { connection, answers, kind: PhantomData })
+    ) -> Result<Responses<A>, Error> {
+        let requests = requests.map(|message| Bytes::from(message.encode_to_vec())).boxed();
+        let (connection, responses) = self.open_encoded(method, requests, needs_leader).await?;
+        Ok(Responses { connection, responses, kind: PhantomData })
     }
 
     fn open_encoded(
         &self,
         method: Method,
-        questions: BoxStream<'static, Bytes>,
+        requests: BoxStream<'static, Bytes>,
         needs_leader: bool,
     ) -> BoxFuture<'_, Result<(Connection, Streaming<Bytes>), Error>> {
-        let attempt = move |connection: Connection, questions| async move {
-            let answers = self.open_at(connection.clone(), method, questions, needs_leader).await?;
-            Ok((connection, answers))
+        let attempt = move |connection: Connection, requests| async move {
+            let responses = self.open_at(connection.clone(), method, requests, needs_leader).await?;
+            Ok((connection, responses))
         };
-        // No stream writes.
+        // Opening a stream changes no data, so it is safe to retry.
         let mut attempts = Attempts::new(self, method, Repeat::OncePerEndpoint, None);
-        Box::pin(async move { attempts.open(questions, attempt).await })
+        Box::pin(async move { attempts.open(requests, attempt).await })
     }
 
-    /// Opens a stream on one connection with its first request. Further ones go to the sender.
-    async fn converse<Q: Message + 'static, A>(
+    /// Opens a stream on one connection, and sends its first request. Further requests are sent through the returned sender.
+    async fn open_with_sender<Q: Message + 'static, A>(
         &self,
         connection: Connection,
         method: Method,
         first: Q,
         needs_leader: bool,
-    ) -> Result<(mpsc::UnboundedSender<Q>, Answers<A>), Status> {
-        let (questions, mut asked) = mpsc::unbounded_channel();
-        let _ = questions.send(first);
-        let asked = stream::poll_fn(move |context| asked.poll_recv(context));
-        let asked = asked.map(|question: Q| Bytes::from(question.encode_to_vec())).boxed();
-        let answers = self.open_at(connection.clone(), method, asked, needs_leader).await?;
-        Ok((questions, Answers { connection, answers, kind: PhantomData }))
+    ) -> Result<(mpsc::UnboundedSender<Q>, Responses<A>), Status> {
+        let (requests, mut receiver) = mpsc::unbounded_channel();
+        let _ = requests.send(first);
+        let outgoing = stream::poll_fn(move |context| receiver.poll_recv(context));
+        let outgoing = outgoing.map(|message: Q| Bytes::from(message.encode_to_vec())).boxed();
+        let responses = self.open_at(connection.clone(), method, outgoing, needs_leader).await?;
+        Ok((requests, Responses { connection, responses, kind: PhantomData }))
     }
 
-    /// A stream cannot replace its token later, so it gets a new one, from the member that will check it.
+    /// Opens a stream on one connection. A stream cannot replace its token later, so this first logs in at the member that will check the token.
     fn open_at(
         &self,
         connection: Connection,
         method: Method,
-        questions: BoxStream<'static, Bytes>,
+        requests: BoxStream<'static, Bytes>,
         needs_leader: bool,
     ) -> BoxFuture<'_, Result<Streaming<Bytes>, Status>> {
         Box::pin(async move {
             if self.has_password() {
                 self.log_in_at(connection.clone(), None).await?;
             }
-            let mut request = self.request(questions);
+            let mut request = self.request(requests);
             if needs_leader {
                 request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
             }
@@ -412,23 +411,23 @@ fn path(method: Method) -> PathAndQuery {
 /// The version of the API.
 pub const VERSION: &str = "3.7";
 
-/// The answers of a stream.
-pub struct Answers<A> {
+/// The responses of a stream.
+pub struct Responses<A> {
     connection: Connection,
-    answers: Streaming<Bytes>,
+    responses: Streaming<Bytes>,
     kind: PhantomData<A>,
 }
 
-impl<A: Message + Default> Answers<A> {
-    /// The next answer; none after the last.
+impl<A: Message + Default> Responses<A> {
+    /// The next response; `None` after the last.
     ///
     /// # Errors
     /// The stream broke, or was refused.
     pub async fn message(&mut self) -> Result<Option<A>, Status> {
-        self.answers.message().await?.map(decode).transpose()
+        self.responses.message().await?.map(decode).transpose()
     }
 
-    /// The next answer of a stream that only the client ends.
+    /// The next response of a stream that the server should never end. Its end is an error.
     async fn expect(&mut self) -> Result<A, Status> {
         self.message().await?.ok_or_else(|| Status::unavailable("EOF"))
     }

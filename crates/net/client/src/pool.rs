@@ -1,7 +1,6 @@
 //! Connections to all endpoints, which are used in turn.
 //!
-//! Each endpoint has a task, and nothing else dials. The task offers a connection from the server's greeting until the connection
-//! ends or is retired, and then dials again. So a member that is stopped, frozen or unreachable gets no new calls.
+//! Each endpoint has a task that dials it, and nothing else dials. The task offers its connection to calls from the server's greeting until the connection is closed or retired, and then dials again. So a member that is stopped, frozen or unreachable gets no new calls.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -33,7 +32,7 @@ pub(crate) struct Pool {
 
 struct State {
     settings: Settings,
-    /// One for each endpoint.
+    /// The connection state of each endpoint.
     slots: watch::Sender<Vec<Slot>>,
     /// Notifies that a call waits for a connection.
     wanted: Notify,
@@ -45,18 +44,18 @@ enum Slot {
     Dialling,
     Open(Connection),
     Failed {
-        words: String,
+        message: String,
         at: Instant,
     },
-    /// The TLS settings do not fit the server, so that no retry helps.
+    /// The TLS settings do not match the server's, so a retry cannot help.
     Mismatch {
-        words: String,
+        message: String,
         dialled: Instant,
     },
 }
 
 impl Pool {
-    /// Begins to connect, with a random endpoint as in Go's gRPC. So a command that is run again gets past a member that has lost the others.
+    /// Begins to connect to all endpoints. As in Go's gRPC, a random one is used first, so that running a command again can avoid a member that has lost its quorum.
     ///
     /// # Errors
     /// There is no endpoint.
@@ -95,18 +94,18 @@ impl Pool {
             if let Some(open) = self.next_open(first) {
                 return Ok(open);
             }
-            if let Some(words) = self.mismatch_since(began) {
-                return Err(Error::Settings(words));
+            if let Some(message) = self.mismatch_since(began) {
+                return Err(Error::Settings(message));
             }
             self.state.wanted.notify_waiters();
-            // A task misses the notification while it dials.
+            // The notification is repeated, since a task misses it while dialling.
             let _ = timeout(RETRY, changes.changed()).await;
         }
     }
 
     fn next_open(&self, first: usize) -> Option<(usize, Connection)> {
         let slots = self.state.slots.borrow();
-        // A call on a single connection that has ended fails at once.
+        // With `single_connection`, a retired connection is never replaced. It is still returned, so that the call fails at once.
         let is_single = self.state.settings.single_connection;
         (0..slots.len()).map(|step| first.wrapping_add(step) % slots.len()).find_map(|at| match &slots[at] {
             Slot::Open(connection) if is_single || !connection.is_retired() => Some((at, connection.clone())),
@@ -114,25 +113,25 @@ impl Pool {
         })
     }
 
-    /// The mistake, if all endpoints have one. An earlier diagnosis does not suffice, since a certificate may have been renewed.
+    /// The message of a TLS mismatch, if all endpoints have one and at least one was diagnosed since `time`. An older diagnosis does not suffice, since a certificate may have been renewed.
     fn mismatch_since(&self, time: Instant) -> Option<String> {
         let mut recent = None;
         for slot in self.state.slots.borrow().iter() {
-            let Slot::Mismatch { words, dialled } = slot else { return None };
-            recent = recent.or((*dialled >= time).then(|| words.clone()));
+            let Slot::Mismatch { message, dialled } = slot else { return None };
+            recent = recent.or((*dialled >= time).then(|| message.clone()));
         }
         recent
     }
 
-    /// Why there is no connection, in the words of Go's client.
-    pub(crate) fn trouble(&self) -> String {
+    /// Why there is no connection, in the form of Go's client.
+    pub(crate) fn connection_error(&self) -> String {
         let slots = self.state.slots.borrow();
         let failures = slots.iter().filter_map(|slot| match slot {
-            Slot::Failed { words, at } | Slot::Mismatch { words, dialled: at } => Some((at, words)),
+            Slot::Failed { message, at } | Slot::Mismatch { message, dialled: at } => Some((at, message)),
             Slot::Dialling | Slot::Open(_) => None,
         });
         match failures.max() {
-            Some((_, words)) => format!("latest balancer error: connection error: desc = \"{words}\""),
+            Some((_, message)) => format!("latest balancer error: connection error: desc = \"{message}\""),
             None => {
                 "received context error while waiting for new LB policy update: context deadline exceeded"
                     .to_owned()
@@ -165,20 +164,21 @@ impl State {
         }
     }
 
-    /// A diagnosis without a result is not repeated until a connection has opened. It needs a connection of its own, which would
-    /// take every second turn of a load balancer.
+    /// Makes one attempt to connect. If the server does not greet, this checks for a TLS mismatch.
+    ///
+    /// A check that finds nothing is not repeated until a connection has opened. The check needs a connection of its own, so behind a round-robin load balancer it could get the live member every time.
     async fn connect(&self, endpoint: &Endpoint, dialled: Instant, may_diagnose: &mut bool) -> Slot {
-        let failed = |words| Slot::Failed { words, at: Instant::now() };
+        let failed = |message| Slot::Failed { message, at: Instant::now() };
         let connection = match endpoint.connect(&self.settings).await {
             Ok(connection) => connection,
-            Err(words) => return failed(format!("transport: Error while dialing: {words}")),
+            Err(message) => return failed(format!("transport: Error while dialing: {message}")),
         };
         let is_greeted = connection.is_greeted();
         if !is_greeted
             && *may_diagnose
-            && let Some(words) = tls_mismatch(endpoint, &self.settings).await
+            && let Some(message) = tls_mismatch(endpoint, &self.settings).await
         {
-            return Slot::Mismatch { words, dialled };
+            return Slot::Mismatch { message, dialled };
         }
         *may_diagnose = is_greeted;
         if is_greeted || self.settings.single_connection {

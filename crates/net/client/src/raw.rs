@@ -32,7 +32,7 @@ impl Encoder for Raw {
         Ok(())
     }
 
-    /// Each message begins an HTTP/2 frame, since some clients read only one from a frame.
+    /// Flushes after each message, so that each begins a new HTTP/2 frame. Some gRPC implementations read only one message from a frame.
     fn buffer_settings(&self) -> BufferSettings {
         BufferSettings::new(512, 0)
     }

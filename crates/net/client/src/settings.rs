@@ -4,49 +4,47 @@ use std::time::Duration;
 
 use tls::Client as Tls;
 
-/// The settings of a client.
+/// The endpoints, credentials, timeouts and limits of a client.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// URLs, or `host:port`.
     pub endpoints: Vec<String>,
-    /// How long connecting may take.
+    /// The timeout for connecting.
     pub dial_timeout: Duration,
     /// The idle time after which a connection is pinged; zero for never.
     pub keepalive_time: Duration,
-    /// The time to answer a ping.
+    /// How long to wait for the response to a ping.
     pub keepalive_timeout: Duration,
     /// Whether connections without calls are pinged, too.
     pub keepalive_while_idle: bool,
     /// The longest request, in bytes.
     pub max_request_bytes: usize,
-    /// The longest answer, in bytes.
+    /// The longest response, in bytes.
     pub max_recv_bytes: usize,
-    /// The bytes of a response that can arrive per round trip, and that wait in memory if it is not read. The default is the most
-    /// that Go's gRPC grows to. A fixed window needs no pings, which servers limit.
+    /// The HTTP/2 window of a stream: the bytes of a response that can arrive per round trip, and that are buffered if it is not read. The default is the largest window that Go's gRPC uses. An adaptive window would need pings, which servers limit.
     pub stream_window: u32,
-    /// The client's certificate, and the trusted authorities.
+    /// The client's certificate, and the trusted CAs.
     pub tls: Tls,
     /// Whether endpoints without a scheme use TLS.
     pub secure: bool,
     /// The user; empty for none.
     pub user: String,
-    /// Their password.
+    /// The user's password.
     pub password: String,
-    /// A token to use instead.
+    /// An auth token to use instead of a login; empty for none.
     pub token: String,
-    /// What the client calls itself in the servers' logs.
+    /// The user agent, which appears in the servers' logs.
     pub user_agent: String,
     /// Whether a broken connection stays closed, so that all requests reach the same server process. A caller that has checked
     /// the server's identity needs this: the address can lead elsewhere later.
     pub single_connection: bool,
-    /// Whether this is a command of `cairn`. With a single endpoint, it is served even by a member that has not
-    /// reached its cluster. With several it avoids such a member, as all clients do.
+    /// Whether the client is a command of `cairn`. A command with a single endpoint is served even by a member that has not reached its cluster yet. With several endpoints it avoids such a member, as all clients do.
     pub is_command: bool,
-    /// Whether ranges may read below the compaction floor of clients, as far as the cluster keeps history.
+    /// Whether ranges may read revisions that clients have compacted, but that `--keep-history` retains.
     pub reads_kept_history: bool,
-    /// Whether requests for a status ask for an [`api::confirmation`].
+    /// Whether status requests also request an [`api::confirmation`].
     pub confirms_status: bool,
-    /// Whether a member whose data differs from the majority's is to send its snapshot too.
+    /// Whether a snapshot is accepted from a member whose data differ from the majority's.
     pub accepts_differing_data: bool,
     /// Called for each failed attempt.
     pub report: fn(&FailedAttempt<'_>),
@@ -55,7 +53,7 @@ pub struct Settings {
 /// A failed attempt of a call, which may be repeated elsewhere.
 #[derive(Clone, Copy, Debug)]
 pub struct FailedAttempt<'a> {
-    /// The first endpoint, which etcd's client reports in any case.
+    /// The first configured endpoint. etcd's client reports that one, whichever endpoint has failed.
     pub endpoint: &'a str,
     /// The path of the method.
     pub method: &'a str,

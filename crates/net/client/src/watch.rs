@@ -1,4 +1,4 @@
-//! Watches that outlive their connections.
+//! Watches that continue on another connection when theirs breaks, without missing an event.
 
 use std::time::Duration;
 
@@ -13,31 +13,31 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::attempts::{Attempts, Repeat};
-use crate::{Answers, Client, Error, is_known, rpc_words};
+use crate::{Responses, Client, Error, is_known, rpc_message};
 
 /// How long a watch that has lost its member waits for the others to elect a leader. A member waits three default election timeouts
 /// before it cancels an open watch.
 const ELECTION: Duration = Duration::from_secs(3);
 
-/// A message of a watch.
+/// One response of a watch: events, a progress notification, or the watch's end.
 #[derive(Clone, Debug, Default)]
 pub struct Notice {
     /// The header, with the cluster's revision.
     pub header: ResponseHeader,
     /// The events.
     pub events: Vec<Event>,
-    /// The next events are compacted up to this revision; zero if they are not.
+    /// The compact revision, if the watch has ended because its next events were compacted; otherwise zero.
     pub compact_revision: i64,
-    /// Whether it is the last message.
+    /// Whether the watch has ended with this message.
     pub canceled: bool,
-    /// The member's reason for the end.
+    /// The member's reason for canceling the watch.
     pub cancel_reason: String,
-    /// The error for the user, if it is the last message.
+    /// The error to show the user, if the watch has ended.
     pub error: Option<String>,
 }
 
 impl Notice {
-    /// Whether it only reports progress.
+    /// Whether this is a progress notification.
     pub fn is_progress(&self) -> bool {
         self.events.is_empty() && !self.canceled && self.compact_revision == 0 && self.header.revision != 0
     }
@@ -50,14 +50,14 @@ pub struct Watch {
     create: WatchCreateRequest,
     needs_leader: bool,
     open: Option<Open>,
-    /// When the last stream broke, until the next one has responded.
+    /// When the last stream broke. It is cleared once the next stream has responded.
     broken: Option<Instant>,
     has_ended: bool,
 }
 
 struct Open {
-    questions: mpsc::UnboundedSender<WatchRequest>,
-    answers: Answers<WatchResponse>,
+    requests: mpsc::UnboundedSender<WatchRequest>,
+    responses: Responses<WatchResponse>,
 }
 
 impl Watch {
@@ -75,21 +75,21 @@ impl Watch {
         }
     }
 
-    /// Requests progress. The answer is a message.
-    pub fn ask_progress(&self) {
+    /// Requests a progress notification, which [`Watch::next`] then returns.
+    pub fn request_progress(&self) {
         if let Some(open) = &self.open {
-            let question = RequestUnion::ProgressRequest(WatchProgressRequest {});
+            let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
             // A broken stream is opened again by `next`.
-            let _ = open.questions.send(WatchRequest { request_union: Some(question) });
+            let _ = open.requests.send(WatchRequest { request_union: Some(request) });
         }
     }
 
-    /// The next message; none after the last. Canceling this loses none.
+    /// The next message; `None` after the last. Dropping the future loses no message.
     pub async fn next(&mut self) -> Option<Notice> {
         while !self.has_ended {
             match self.receive().await {
-                Ok(answer) => {
-                    if let Some(notice) = self.take(answer) {
+                Ok(response) => {
+                    if let Some(notice) = self.convert_response(response) {
                         return Some(notice);
                     }
                 }
@@ -99,16 +99,16 @@ impl Watch {
         None
     }
 
-    /// The next answer, from a new stream if necessary.
+    /// The next response, from a new stream if the current one breaks.
     async fn receive(&mut self) -> Result<WatchResponse, Error> {
         loop {
             let (connection, status) = match &mut self.open {
-                Some(open) => match open.answers.expect().await {
-                    Ok(answer) => {
+                Some(open) => match open.responses.expect().await {
+                    Ok(response) => {
                         self.broken = None;
-                        return Ok(answer);
+                        return Ok(response);
                     }
-                    Err(status) => (open.answers.connection.clone(), status),
+                    Err(status) => (open.responses.connection.clone(), status),
                 },
                 None => {
                     let connection = self.attempts.next().await?;
@@ -117,11 +117,11 @@ impl Watch {
                     };
                     match self
                         .client
-                        .converse(connection.clone(), Method::Watch, create, self.needs_leader)
+                        .open_with_sender(connection.clone(), Method::Watch, create, self.needs_leader)
                         .await
                     {
-                        Ok((questions, answers)) => {
-                            self.open = Some(Open { questions, answers });
+                        Ok((requests, responses)) => {
+                            self.open = Some(Open { requests, responses });
                             continue;
                         }
                         Err(status) => (connection, status),
@@ -138,36 +138,36 @@ impl Watch {
         }
     }
 
-    fn end(&mut self, words: String) -> Notice {
+    fn end(&mut self, message: String) -> Notice {
         self.has_ended = true;
-        Notice { canceled: true, error: Some(words), ..Notice::default() }
+        Notice { canceled: true, error: Some(message), ..Notice::default() }
     }
 
-    /// Converts an answer, and records the revision from which the watch goes on after a reconnect.
-    fn take(&mut self, answer: WatchResponse) -> Option<Notice> {
-        let header = answer.header.unwrap_or_default();
-        if answer.created {
-            if answer.watch_id == -1 || (answer.canceled && !answer.cancel_reason.is_empty()) {
-                return Some(self.end(answer.cancel_reason));
+    /// Converts a response into a message for the caller, and records the revision from which the watch resumes after a reconnect. Returns `None` for the confirmation that the watch was created.
+    fn convert_response(&mut self, response: WatchResponse) -> Option<Notice> {
+        let header = response.header.unwrap_or_default();
+        if response.created {
+            if response.watch_id == -1 || (response.canceled && !response.cancel_reason.is_empty()) {
+                return Some(self.end(response.cancel_reason));
             }
             if self.create.start_revision == 0 {
                 self.create.start_revision = header.revision + 1;
             }
-            if !answer.canceled {
+            if !response.canceled {
                 return None;
             }
         }
-        if let Some(last) = answer.events.iter().filter_map(|event| event.kv.as_ref()).next_back() {
+        if let Some(last) = response.events.iter().filter_map(|event| event.kv.as_ref()).next_back() {
             self.create.start_revision = last.mod_revision + 1;
-        } else if !answer.canceled {
+        } else if !response.canceled {
             self.create.start_revision = self.create.start_revision.max(header.revision + 1);
         }
         let mut notice = Notice {
             header,
-            events: answer.events,
-            compact_revision: answer.compact_revision,
-            canceled: answer.canceled,
-            cancel_reason: answer.cancel_reason,
+            events: response.events,
+            compact_revision: response.compact_revision,
+            canceled: response.canceled,
+            cancel_reason: response.cancel_reason,
             error: None,
         };
         if notice.canceled {
@@ -176,7 +176,7 @@ impl Watch {
                 _ if notice.compact_revision != 0 => api::Error::Compacted.message().to_owned(),
                 "" => api::Error::FutureRev.message().to_owned(),
                 reason if is_known(reason) => reason.to_owned(),
-                reason => rpc_words(&Status::failed_precondition(reason)),
+                reason => rpc_message(&Status::failed_precondition(reason)),
             });
         }
         Some(notice)

@@ -16,17 +16,17 @@ const LONGEST: u64 = 16 << 20;
 /// Opens a connection and closes it.
 ///
 /// # Errors
-/// The reason if that fails.
+/// The endpoint cannot be reached.
 pub async fn reach(settings: &Settings, endpoint: &str) -> Result<(), String> {
-    let place = Endpoint::parse(endpoint);
-    let tls = place.is_secure(settings).then_some(&settings.tls);
-    match timeout(settings.dial_timeout, place.dial(tls)).await {
-        Ok(dialled) => dialled.map(drop).map_err(|error| place.words(&error)),
+    let target = Endpoint::parse(endpoint);
+    let tls = target.is_secure(settings).then_some(&settings.tls);
+    match timeout(settings.dial_timeout, target.dial(tls)).await {
+        Ok(dialled) => dialled.map(drop).map_err(|error| target.dial_error(&error)),
         Err(_) => Err(format!("{endpoint} does not respond within {:?}", settings.dial_timeout)),
     }
 }
 
-/// The body at a path. `tls` must offer HTTP/1, unlike that of the settings.
+/// Sends a GET request for `path`, and returns the body. `tls` must offer HTTP/1, unlike the TLS client in `settings`.
 ///
 /// # Errors
 /// The status is not 200, or nothing arrives for `limit`.
@@ -37,18 +37,18 @@ pub async fn get(
     path: &str,
     limit: Duration,
 ) -> io::Result<String> {
-    let place = Endpoint::parse(endpoint);
-    let mut stream = timeout(limit, place.dial(place.is_secure(settings).then_some(tls))).await??;
+    let target = Endpoint::parse(endpoint);
+    let mut stream = timeout(limit, target.dial(target.is_secure(settings).then_some(tls))).await??;
     let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     timeout(limit, stream.write_all(request.as_bytes())).await??;
     read_body(stream, limit).await
 }
 
 async fn read_body(stream: impl AsyncRead + Unpin, limit: Duration) -> io::Result<String> {
-    let (mut stream, mut answer) = (stream.take(LONGEST), Vec::new());
-    while timeout(limit, stream.read_buf(&mut answer)).await?? > 0 {}
-    let answer = String::from_utf8_lossy(&answer);
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_default();
+    let (mut stream, mut response) = (stream.take(LONGEST), Vec::new());
+    while timeout(limit, stream.read_buf(&mut response)).await?? > 0 {}
+    let response = String::from_utf8_lossy(&response);
+    let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();
     match head.split(' ').nth(1) {
         Some("200") => Ok(body.to_owned()),
         _ => Err(io::Error::other(head.lines().next().unwrap_or("the response is not HTTP").to_owned())),
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_silence_ends_a_slow_response() {
+    async fn a_slow_response_times_out_only_without_progress() {
         for (pause, expected) in [(1, Ok("page".to_owned())), (3, Err(io::ErrorKind::TimedOut))] {
             let (near, mut far) = tokio::io::duplex(64);
             tokio::spawn(async move {

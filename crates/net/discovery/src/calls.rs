@@ -1,4 +1,4 @@
-//! Calls to a discovery service, at any of its endpoints.
+//! A client of a discovery service, which fails over between its endpoints.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use api::etcdserverpb::{
 };
 use api::key_range::prefix_end;
 use api::{Method, UnaryRequest};
-use client::{Answers, Error, web};
+use client::{Responses, Error, web};
 use futures_util::stream::{self, StreamExt as _};
 use tokio::time::{Instant, timeout};
 
@@ -21,25 +21,25 @@ use crate::endpoint::{connection_settings, parse};
 pub(crate) enum Failure {
     /// The password or the token is wrong.
     Denied(String),
-    /// It may succeed later.
-    Passing(String),
+    /// The failure is temporary, and a retry may succeed.
+    Transient(String),
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Failure::Denied(words) | Failure::Passing(words) => f.write_str(words),
+            Failure::Denied(message) | Failure::Transient(message) => f.write_str(message),
         }
     }
 }
 
-/// A client of the service. It stays with an endpoint that answers, since the others may be silent.
+/// A client of the service. It stays with an endpoint that responds, since the others may be silent.
 pub(crate) struct Client {
-    /// With all endpoints.
+    /// The connection settings, with all endpoints.
     settings: client::Settings,
     /// How long connecting may take, with handshake and login.
     dial_limit: Duration,
-    /// How long an answer may take.
+    /// The time limit of a response.
     request_timeout: Duration,
     /// The endpoint for the next connection.
     next: usize,
@@ -67,7 +67,7 @@ impl Client {
         self.ask(RangeRequest { key: key.to_owned().into(), range_end, ..RangeRequest::default() }).await
     }
 
-    /// Writes a key. It may be written twice if an answer is lost.
+    /// Writes a key. The key may be written twice if a response is lost.
     pub(crate) async fn put(&mut self, key: &str, value: &str) -> Result<(), Failure> {
         let (key, value) = (key.to_owned().into(), value.to_owned().into());
         self.ask(PutRequest { key, value, ..PutRequest::default() }).await.map(drop)
@@ -82,7 +82,7 @@ impl Client {
             ..WatchCreateRequest::default()
         };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        // A watch ends when its requests do.
+        // The stream of requests stays open, since the server closes the watch when it ends.
         let requests = stream::iter([create]).chain(stream::pending());
         let client = self.connected().await?;
         let opening = client.open(Method::Watch, requests, false);
@@ -93,25 +93,25 @@ impl Client {
     }
 
     /// Sends a request to one endpoint after the other.
-    async fn ask<Q: UnaryRequest + Clone>(&mut self, question: Q) -> Result<Q::Response, Failure> {
-        let mut last = Failure::Passing("no endpoint".to_owned());
+    async fn ask<Q: UnaryRequest + Clone>(&mut self, request: Q) -> Result<Q::Response, Failure> {
+        let mut last = Failure::Transient("no endpoint".to_owned());
         for _ in 0..self.settings.endpoints.len() {
             let client = self.connected().await?;
-            match client.ask(question.clone(), Some(Instant::now() + self.request_timeout)).await {
-                Ok(answer) => return Ok(answer),
+            match client.call(request.clone(), Some(Instant::now() + self.request_timeout)).await {
+                Ok(response) => return Ok(response),
                 Err(error) => last = self.failed(&error),
             }
         }
         Err(last)
     }
 
-    /// The next call goes to another endpoint.
+    /// Drops the connection after an error, so that the next call goes to another endpoint.
     fn failed(&mut self, error: &Error) -> Failure {
         self.open = None;
-        Failure::Passing(error.to_string())
+        Failure::Transient(error.to_string())
     }
 
-    /// The client of the current endpoint, or of the next one that answers.
+    /// The client of the current endpoint, or of the next one that responds.
     async fn connected(&mut self) -> Result<client::Client, Failure> {
         if let Some(client) = &self.open {
             return Ok(client.clone());
@@ -122,13 +122,13 @@ impl Client {
             self.next = self.next.wrapping_add(1);
             let settings = self.settings.at(endpoint);
             let connecting = async {
-                // It says at once why nobody can be reached.
-                web::reach(&settings, endpoint).await.map_err(Failure::Passing)?;
+                // This check fails at once, with the cause, if the endpoint cannot be reached.
+                web::reach(&settings, endpoint).await.map_err(Failure::Transient)?;
                 client::Client::connect(&settings).await.map_err(|error| match error {
                     Error::Refused(status) if status.code() == tonic::Code::InvalidArgument => {
                         Failure::Denied(status.message().to_owned())
                     }
-                    error => Failure::Passing(error.to_string()),
+                    error => Failure::Transient(error.to_string()),
                 })
             };
             match timeout(self.dial_limit, connecting).await {
@@ -136,25 +136,25 @@ impl Client {
                     self.open = Some(client.clone());
                     return Ok(client);
                 }
-                Ok(Err(Failure::Denied(words))) => return Err(Failure::Denied(words)),
-                Ok(Err(Failure::Passing(words))) => last = words,
+                Ok(Err(Failure::Denied(message))) => return Err(Failure::Denied(message)),
+                Ok(Err(Failure::Transient(message))) => last = message,
                 Err(_) => last = format!("{endpoint}: {}", Error::Late),
             }
         }
-        Err(Failure::Passing(last))
+        Err(Failure::Transient(last))
     }
 }
 
 /// An open watch.
-pub(crate) struct Watch(Answers<WatchResponse>);
+pub(crate) struct Watch(Responses<WatchResponse>);
 
 impl Watch {
-    /// The next answer. Waits without a limit.
+    /// Waits for the next response, without a time limit.
     pub(crate) async fn next(&mut self) -> Result<WatchResponse, Failure> {
         match self.0.message().await {
             Ok(Some(response)) => Ok(response),
-            Ok(None) => Err(Failure::Passing("the watch was closed".to_owned())),
-            Err(status) => Err(Failure::Passing(status.message().to_owned())),
+            Ok(None) => Err(Failure::Transient("the watch was closed".to_owned())),
+            Err(status) => Err(Failure::Transient(status.message().to_owned())),
         }
     }
 }

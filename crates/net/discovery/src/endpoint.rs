@@ -5,19 +5,19 @@ use tls::Client as Tls;
 
 use crate::Settings;
 
-/// The protocol inside TLS.
+/// The protocols that TLS negotiates with ALPN.
 const PROTOCOLS: [&str; 1] = ["h2"];
 
-/// Checks an endpoint, and leaves away what has no effect.
+/// Checks an endpoint, and removes the parts that have no effect, such as a path.
 ///
 /// # Errors
-/// It is neither a URL nor `host:port`. etcd's client would try such an endpoint for ever.
+/// The text is neither a URL nor `host:port`. etcd's client would try such an endpoint for ever.
 pub(crate) fn parse(text: &str) -> Result<String, String> {
     let text = text.trim();
     if text.starts_with("unix:") || text.starts_with("unixs:") {
         return Ok(text.to_owned());
     }
-    let wrong = |words: &str| format!("endpoint {:?}: {words}", api::secrets::place(text));
+    let wrong = |message: &str| format!("endpoint {:?}: {message}", api::secrets::place(text));
     let (scheme, rest) = match text.split_once("://") {
         Some(("http", rest)) => ("http://", rest),
         Some(("https", rest)) => ("https://", rest),
@@ -80,14 +80,14 @@ mod tests {
         ] {
             assert_eq!(parse(text).as_deref(), Ok(endpoint));
         }
-        for (text, words) in [
+        for (text, message) in [
             ("http://a", "missing port in address"),
             ("a", "missing port in address"),
             ("ftp://a:1", "only http, https, unix and unixs are supported"),
             ("", "missing host and port"),
         ] {
             let error = parse(text).expect_err("it is malformed");
-            assert_eq!(error, format!("endpoint {:?}: {words}", api::secrets::place(text)));
+            assert_eq!(error, format!("endpoint {:?}: {message}", api::secrets::place(text)));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Finds the endpoints of a cluster for clients in SRV records.
+//! Finds the client URLs of a cluster in SRV records.
 
 use dns::Service;
 

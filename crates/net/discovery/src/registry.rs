@@ -66,7 +66,7 @@ impl Members {
     /// Adds a member whose key was created at the revision `created`.
     ///
     /// # Errors
-    /// It is invalid or known already. The text is etcd's.
+    /// The member is invalid or known already. The text is etcd's.
     pub(crate) fn add(
         &mut self,
         keys: &Keys,
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_etcds() {
+    fn registry_keys_match_etcds() {
         let keys = Keys::of("abc");
         assert_eq!(keys.size(), "/_etcd/registry/abc/_config/size");
         assert_eq!(keys.member(0xc0ffee), "/_etcd/registry/abc/members/c0ffee");

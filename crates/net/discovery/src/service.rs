@@ -34,7 +34,7 @@ impl fmt::Display for Error {
             Error::NoSize => f.write_str("discovery: size key not found"),
             Error::BadSize => f.write_str("discovery: size key is bad"),
             Error::BadUrl => f.write_str("discovery: invalid peer URL"),
-            Error::Settings(words) => f.write_str(words),
+            Error::Settings(message) => f.write_str(message),
         }
     }
 }
@@ -65,8 +65,8 @@ pub(crate) struct Joining {
     backoff: Backoff,
 }
 
-/// The state of the service at a revision.
-struct Known {
+/// The expected size and the registered members, as the service has them at a revision.
+struct Registration {
     size: usize,
     members: Members,
     revision: i64,
@@ -119,7 +119,7 @@ impl Joining {
     async fn join(&mut self, own: &str) -> Result<String, Error> {
         self.read().await?;
         self.register(own).await?;
-        // Others may have registered before.
+        // The members are read again, since others may have registered just before this one.
         let mut known = self.read().await?;
         while known.members.count() < known.size {
             if !self.wait(&mut known).await? {
@@ -138,7 +138,7 @@ impl Joining {
     ///
     /// # Errors
     /// The cluster is full, or its size is invalid.
-    async fn read(&mut self) -> Result<Known, Error> {
+    async fn read(&mut self) -> Result<Registration, Error> {
         loop {
             match self.read_once().await {
                 Ok(known) if known.members.is_full_without(&self.own_key, known.size) => {
@@ -148,31 +148,31 @@ impl Joining {
                     self.backoff.reset();
                     return Ok(known);
                 }
-                Err(Trouble::Lasting(error)) => return Err(error),
-                Err(Trouble::Passing) => self.back_off("cluster status check").await,
+                Err(Handling::Permanent(error)) => return Err(error),
+                Err(Handling::Transient) => self.back_off("cluster status check").await,
             }
         }
     }
 
-    async fn read_once(&mut self) -> Result<Known, Trouble> {
+    async fn read_once(&mut self) -> Result<Registration, Handling> {
         let key = self.keys.size();
         let size = self.client.get(&key, false).await.map_err(|failure| {
             tracing::warn!(clusterSizeKey = key, error = %failure, "failed to get cluster size from discovery service");
-            Trouble::from(failure)
+            Handling::from(failure)
         })?;
-        let size = size.kvs.first().ok_or(Trouble::Lasting(Error::NoSize))?;
-        let size = registry::size(&size.value).ok_or(Trouble::Lasting(Error::BadSize))?;
+        let size = size.kvs.first().ok_or(Handling::Permanent(Error::NoSize))?;
+        let size = registry::size(&size.value).ok_or(Handling::Permanent(Error::BadSize))?;
         let prefix = self.keys.members();
         let found = self.client.get(&prefix, true).await.map_err(|failure| {
             tracing::warn!(membersKeyPrefix = prefix, error = %failure, "failed to get cluster members from discovery service");
-            Trouble::from(failure)
+            Handling::from(failure)
         })?;
         let mut members = Members::default();
         for pair in &found.kvs {
             add(&mut members, &self.keys, &pair.key, &pair.value, pair.create_revision);
         }
         let revision = found.header.unwrap_or_default().revision;
-        Ok(Known { size, members, revision })
+        Ok(Registration { size, members, revision })
     }
 
     async fn register(&mut self, own: &str) -> Result<(), Error> {
@@ -180,43 +180,43 @@ impl Joining {
         loop {
             match self.client.put(&key, own).await.map_err(|failure| {
                 tracing::warn!(memberKey = key, error = %failure, "failed to register members itself to the discovery service");
-                Trouble::from(failure)
+                Handling::from(failure)
             }) {
                 Ok(()) => {
                     self.backoff.reset();
                     tracing::info!(memberKey = key, memberInfo = own, "register member itself successfully");
                     return Ok(());
                 }
-                Err(Trouble::Lasting(error)) => return Err(error),
-                Err(Trouble::Passing) => self.back_off("register member itself").await,
+                Err(Handling::Permanent(error)) => return Err(error),
+                Err(Handling::Transient) => self.back_off("register member itself").await,
             }
         }
     }
 
     /// Waits until all members are registered. False if events were missed, so that the members are to be read again.
-    async fn wait(&mut self, known: &mut Known) -> Result<bool, Error> {
+    async fn wait(&mut self, known: &mut Registration) -> Result<bool, Error> {
         tracing::info!(
             clusterSize = known.size,
             "found-peers" = known.members.count(),
             "waiting for peers from discovery service"
         );
-        let trouble = match self.follow(known).await {
+        let handling = match self.follow(known).await {
             Ok(saw_all) => return Ok(saw_all),
             Err(failure) => {
                 tracing::warn!(error = %failure, "failed to watch the discovery service");
-                Trouble::from(failure)
+                Handling::from(failure)
             }
         };
-        match trouble {
-            Trouble::Lasting(error) => Err(error),
-            Trouble::Passing => {
+        match handling {
+            Handling::Permanent(error) => Err(error),
+            Handling::Transient => {
                 self.back_off("wait for peers").await;
                 Ok(false)
             }
         }
     }
 
-    async fn follow(&mut self, known: &mut Known) -> Result<bool, Failure> {
+    async fn follow(&mut self, known: &mut Registration) -> Result<bool, Failure> {
         let mut watch = self.client.watch(&self.keys.members(), known.revision + 1).await?;
         while known.members.count() < known.size {
             let response = watch.next().await?;
@@ -226,9 +226,9 @@ impl Joining {
                     compact_revision = response.compact_revision,
                     "the discovery service canceled a watch"
                 );
-                // After a compaction the members are read again at once, after any other reason later.
+                // After a compaction the members are read again at once, and after any other cancellation with backoff.
                 return match response.compact_revision {
-                    0 => Err(Failure::Passing(response.cancel_reason)),
+                    0 => Err(Failure::Transient(response.cancel_reason)),
                     _ => Ok(false),
                 };
             }
@@ -250,18 +250,18 @@ impl Joining {
 }
 
 /// How to handle a failure.
-enum Trouble {
+enum Handling {
     /// Give up.
-    Lasting(Error),
-    /// Try again later.
-    Passing,
+    Permanent(Error),
+    /// Retry with backoff.
+    Transient,
 }
 
-impl From<Failure> for Trouble {
-    fn from(failure: Failure) -> Trouble {
+impl From<Failure> for Handling {
+    fn from(failure: Failure) -> Handling {
         match failure {
-            Failure::Denied(words) => Trouble::Lasting(Error::Settings(words)),
-            Failure::Passing(_) => Trouble::Passing,
+            Failure::Denied(message) => Handling::Permanent(Error::Settings(message)),
+            Failure::Transient(_) => Handling::Transient,
         }
     }
 }
@@ -274,6 +274,6 @@ fn add(members: &mut Members, keys: &Keys, key: &[u8], value: &[u8], created: i6
         Ok(()) => {
             tracing::info!(memberKey = key, memberInfo = value, "found peer from discovery service");
         }
-        Err(words) => tracing::warn!(memberKey = key, memberInfo = value, "{words}"),
+        Err(message) => tracing::warn!(memberKey = key, memberInfo = value, "{message}"),
     }
 }

@@ -14,15 +14,15 @@ pub struct Settings {
     pub endpoints: Vec<String>,
     /// How long connecting may take, with handshake and login; zero for no limit.
     pub dial_timeout: Duration,
-    /// How long an answer may take.
+    /// The time limit of a response.
     pub request_timeout: Duration,
     /// The idle time after which a connection with calls is pinged; zero for never.
     pub keepalive_time: Duration,
-    /// The time to answer a ping; zero for gRPC's default.
+    /// The time limit of the response to a ping; zero for gRPC's default.
     pub keepalive_timeout: Duration,
     /// The longest request, in bytes.
     pub max_request_bytes: usize,
-    /// The longest answer, in bytes.
+    /// The longest response, in bytes.
     pub max_recv_bytes: usize,
     /// Whether `host:port` is used without TLS.
     pub insecure_transport: bool,
@@ -30,15 +30,15 @@ pub struct Settings {
     pub insecure_skip_tls_verify: bool,
     /// The client's certificate.
     pub cert: Option<PathBuf>,
-    /// Its key.
+    /// The client's private key.
     pub key: Option<PathBuf>,
-    /// The trusted authorities; by default the system's.
+    /// The trusted CAs; by default the system's.
     pub cacert: Option<PathBuf>,
     /// The name that the service's certificate must have; by default the host's.
     pub server_name: Option<String>,
     /// The user, if `password` is not empty.
     pub user: String,
-    /// Its password.
+    /// The user's password.
     pub password: String,
     /// A token, which is used instead of `user`.
     pub auth_token: String,
@@ -70,7 +70,7 @@ impl Default for Settings {
 
 impl Settings {
     pub(crate) fn dial_limit(&self) -> Duration {
-        // A day is no limit here, and can be added to any time.
+        // A day stands for "no limit". Unlike `Duration::MAX`, it can be added to an instant without overflow.
         const NONE: Duration = Duration::from_secs(24 * 3600);
         if self.dial_timeout.is_zero() { NONE } else { self.dial_timeout }
     }
@@ -91,7 +91,7 @@ impl Settings {
     }
 }
 
-/// Without secrets.
+/// Prints the settings without the password and the token.
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let hidden = |text: &str| if text.is_empty() { "" } else { "***" };

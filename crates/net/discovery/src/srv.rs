@@ -45,7 +45,7 @@ pub async fn by_srv(
         let service = format!("{base}{suffix}");
         let (members, error) = match cluster(resolver, scheme, &service, domain, name, advertised).await {
             Ok(members) => (members, String::new()),
-            Err(words) => (Vec::new(), words),
+            Err(message) => (Vec::new(), message),
         };
         tracing::info!(
             "service-scheme" = scheme,
@@ -78,7 +78,7 @@ async fn cluster(
     for one in advertised {
         own.insert(resolve(&one.host, one.port).await?, one);
     }
-    let querying = |words| format!("error querying DNS SRV records for _{service} {words}");
+    let querying = |message| format!("error querying DNS SRV records for _{service} {message}");
     let full = format!("_{service}._tcp.{domain}");
     let records = resolver.srv(&full).await.map_err(|failure| querying(failure.to_string()))?;
     let mut members = Vec::new();
@@ -88,13 +88,13 @@ async fn cluster(
         let (target, port) = (&record.target, record.port);
         let address = match resolve(&record.host(), port).await {
             Ok(address) => address,
-            Err(words) => {
-                wrong = Some(words);
+            Err(message) => {
+                wrong = Some(message);
                 continue;
             }
         };
         let own = own.get(&address);
-        // Without a name this member gets a number, too.
+        // If this member has no name, it gets a number like the others.
         let member_name = match own {
             Some(_) if !name.is_empty() => name.to_owned(),
             _ => {
@@ -114,12 +114,12 @@ async fn cluster(
         }
     }
     match wrong {
-        Some(words) if members.is_empty() => Err(querying(words)),
+        Some(message) if members.is_empty() => Err(querying(message)),
         _ => Ok(members),
     }
 }
 
-/// The address of a host; of IPv4 if it has one.
+/// The address of a host, preferring IPv4.
 async fn resolve(host: &str, port: u16) -> Result<SocketAddr, String> {
     let found = dns::lookup(host, port).await.map_err(|error| format!("lookup {host}: {error}"))?;
     let best = found.iter().find(|address| address.is_ipv4()).or(found.first());

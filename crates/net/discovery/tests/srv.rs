@@ -133,7 +133,7 @@ async fn a_member_is_not_found_under_the_other_scheme() {
 
 /// An answer that does not fit into a datagram is fetched over TCP.
 #[tokio::test]
-async fn an_answer_too_large_for_a_datagram_is_read_over_tcp() {
+async fn a_response_too_large_for_a_datagram_is_read_over_tcp() {
     let records: Vec<_> = (0..9).map(|at| (at, "127.0.0.1", at + 1)).collect();
     let found = find(BTreeMap::from([(PLAIN, records)]), "", "http").await;
     assert_eq!(found.members.len(), 9);

@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-/// The age of a lookup after which the last good result is used instead.
-const PATIENCE: Duration = Duration::from_millis(100);
+/// How long a lookup may run before callers get the last good result instead.
+const MAX_WAIT: Duration = Duration::from_millis(100);
 
 /// The number of hosts above which results are evicted.
 const MAX_HOSTS: usize = 1024;
@@ -72,7 +72,7 @@ impl Cache {
             (None, lookup) => fresh(lookup?).await,
             (Some(last_good), Err(_)) => Ok(last_good),
             (Some(last_good), Ok(lookup)) => {
-                let fresh = timeout_at(lookup.started + PATIENCE, fresh(lookup)).await;
+                let fresh = timeout_at(lookup.started + MAX_WAIT, fresh(lookup)).await;
                 Ok(fresh.ok().and_then(Result::ok).unwrap_or(last_good))
             }
         }
@@ -90,7 +90,7 @@ impl Cache {
         (host.last_good.clone(), lookup)
     }
 
-    /// The thread belongs to no runtime, whose shutdown would wait for it.
+    /// Starts a lookup on a thread of its own. A runtime's blocking pool is not used, since its shutdown would wait for the lookup.
     fn spawn(self: &Arc<Self>, name: &str) -> io::Result<Lookup> {
         let (sender, outcome) = watch::channel(None);
         let (cache, name) = (Arc::clone(self), name.to_owned());
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lookup_outlives_its_callers_and_its_result_outlives_the_name_server() {
+    async fn a_lookup_survives_canceled_callers_and_name_server_outages() {
         let (cache, server) = cache();
         for _ in 0..3 {
             assert!(timeout_at(Instant::now(), cache.lookup("a")).await.is_err(), "the dial gives up");

@@ -1,4 +1,4 @@
-//! The addresses of a host by the C library, which asks whatever the machine is set up for.
+//! Resolves host names with the C library, which uses whatever sources the machine is configured for.
 
 use std::fs;
 use std::io;
@@ -7,11 +7,10 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 /// The file with the names of hosts, which comes before name servers.
 const HOSTS: &str = "/etc/hosts";
 
-/// The addresses of a host at a port. A name with a final dot is a full one: no search domain is put behind it. `/etc/hosts` has names
-/// without that dot, and the C library does not find them there.
+/// The addresses of a host at a port. A name with a final dot is fully qualified, so no search domain is appended. `/etc/hosts` has names without that dot, and the C library does not match them, so this function searches that file itself.
 ///
 /// # Errors
-/// The host is unknown, or nobody answers.
+/// The host is unknown, or no name server responds.
 pub fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if let Some(name) = host.strip_suffix('.') {
         let written = addresses_in(&fs::read_to_string(HOSTS).unwrap_or_default(), name);
@@ -25,7 +24,7 @@ pub fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
 /// [`addresses`], without blocking the thread.
 ///
 /// # Errors
-/// As there.
+/// The same as for [`addresses`].
 pub async fn lookup(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![(address, port).into()]);
@@ -34,7 +33,7 @@ pub async fn lookup(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     tokio::task::spawn_blocking(move || addresses(&host, port)).await.map_err(io::Error::other)?
 }
 
-/// The addresses of a name in such a file, from all lines.
+/// The addresses of a name in the text of a hosts file, from all its lines.
 fn addresses_in(file: &str, name: &str) -> Vec<IpAddr> {
     let lines = file.lines().map(|line| line.split('#').next().unwrap_or_default().split_whitespace());
     let found = lines.filter_map(|mut words| {
@@ -49,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_lines_of_the_file_count() {
+    fn addresses_come_from_all_lines_of_the_hosts_file() {
         let file = "127.0.0.1 localhost A.peer # b.peer\n#::1 a.peer\n::1 x a.peer\nnonsense a.peer\n";
         let written = |name| addresses_in(file, name).iter().map(IpAddr::to_string).collect::<Vec<_>>();
         assert_eq!(written("a.peer"), ["127.0.0.1", "::1"]);

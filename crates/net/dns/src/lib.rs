@@ -1,8 +1,7 @@
 //! DNS queries that the C library does not offer: SRV records, and all names of an address instead of the first. The
 //! servers are those in `/etc/resolv.conf`. Addresses of hosts come from the C library, which knows more sources.
 //!
-//! Messages are read and written by `simple-dns`, the file by `resolv-conf`. `hickory-resolver` would do all of it, and bring 40
-//! further crates, for what is left here: asking one server after the other, in Go's words where that fails.
+//! Messages are read and written by `simple-dns`, and `resolv.conf` by `resolv-conf`. This crate only queries one server after the other, and reports failures with the texts of Go's resolver, as etcd does. `hickory-resolver` would do all of it, but would add 40 crates.
 
 mod cache;
 mod hosts;
@@ -27,8 +26,8 @@ use tokio::net::{TcpStream, UdpSocket};
 const MAX_NAME: usize = 253;
 /// The buffer for datagrams. Some servers send more than they were asked to.
 const MAX_DATAGRAM: usize = 4096;
-/// The longest answer that servers are asked to send as a datagram (EDNS, RFC 6891). It passes all networks in one piece.
-const ROOM: u16 = 1232;
+/// The longest response that servers are asked to send as a datagram (EDNS, RFC 6891). This size passes all networks without fragmentation.
+const EDNS_PAYLOAD: u16 = 1232;
 /// The port of name servers.
 const PORT: u16 = 53;
 
@@ -61,10 +60,10 @@ pub struct Service {
 }
 
 impl Service {
-    /// The target as it has to be looked up: a full name with its final dot, so that no search domain is put behind it (RFC 2782).
+    /// The target to look up: a fully qualified name with its final dot, so that no search domain is appended (RFC 2782).
     pub fn host(&self) -> String {
         match self.target.parse::<IpAddr>() {
-            // Not allowed in such a record, but understood.
+            // An IP address is not allowed in an SRV record, but is accepted.
             Ok(_) => self.target.clone(),
             Err(_) => format!("{}.", self.target),
         }
@@ -75,7 +74,7 @@ impl Service {
 trait Record: Sized {
     const TYPE: TYPE;
 
-    /// Parses a record; None for another type, or if it means that there is none.
+    /// Parses a record. Returns None for another type, or for a record that declares the service unavailable.
     fn read(data: &RData<'_>) -> Option<Self>;
 }
 
@@ -122,17 +121,17 @@ pub struct Failure {
 #[derive(Debug, PartialEq, Eq)]
 enum Reason {
     /// The name does not exist or has no such records. Other servers are not asked.
-    Nothing,
+    NotFound,
     /// The server reports another error.
     Misbehaving,
     /// The server does not understand the query; old ones do not know EDNS.
     NotUnderstood,
-    /// The answer is malformed.
+    /// The response is malformed.
     Unreadable,
     /// A record has an invalid host name.
     Malformed,
-    /// The server is unreachable or does not answer.
-    Unreached(String),
+    /// The server is unreachable or does not respond.
+    Unreachable(String),
 }
 
 impl fmt::Display for Failure {
@@ -142,11 +141,11 @@ impl fmt::Display for Failure {
             write!(f, " on {server}")?;
         }
         match &self.reason {
-            Reason::Nothing => f.write_str(": no such host"),
+            Reason::NotFound => f.write_str(": no such host"),
             Reason::Misbehaving | Reason::NotUnderstood => f.write_str(": server misbehaving"),
             Reason::Unreadable => f.write_str(": cannot unmarshal DNS message"),
             Reason::Malformed => f.write_str(": DNS response contained records which contain invalid names"),
-            Reason::Unreached(message) => write!(f, ": {message}"),
+            Reason::Unreachable(message) => write!(f, ": {message}"),
         }
     }
 }
@@ -162,7 +161,7 @@ impl Resolver {
         Resolver { servers, ..Resolver::read(&[]) }
     }
 
-    /// Invalid lines are ignored, as in the C library.
+    /// Parses `resolv.conf`. Invalid lines are ignored, as in the C library.
     fn read(file: &[u8]) -> Resolver {
         let (config, _) = resolv_conf::Config::parse_with_errors(file);
         let mut servers: Vec<SocketAddr> = config.nameservers.iter().map(address).collect();
@@ -183,10 +182,10 @@ impl Resolver {
     /// The SRV records of a name, preferred ones first.
     ///
     /// # Errors
-    /// There are none, or no server answers.
+    /// There are no records, or no server responds.
     pub async fn srv(&self, name: &str) -> Result<Vec<Service>, Failure> {
         let failed = |server, reason| Failure { name: name.to_owned(), server, reason };
-        let mut last = failed(None, Reason::Nothing);
+        let mut last = failed(None, Reason::NotFound);
         for full in self.candidates(name) {
             match self.query_all::<Service>(&full).await {
                 Ok(mut records) => {
@@ -203,7 +202,7 @@ impl Resolver {
         Err(last)
     }
 
-    /// All names of an address, without final dots; empty if no server answers.
+    /// All names of an address, without final dots; empty if no server responds.
     pub async fn names(&self, address: IpAddr) -> Vec<String> {
         let full = match address.to_canonical() {
             IpAddr::V4(address) => {
@@ -240,19 +239,19 @@ impl Resolver {
     }
 
     async fn query_all<R: Record>(&self, name: &str) -> Result<Vec<R>, (Option<SocketAddr>, Reason)> {
-        let mut last = (None, Reason::Nothing);
+        let mut last = (None, Reason::NotFound);
         for _ in 0..self.attempts {
             for server in &self.servers {
                 let query = async {
-                    match query(*server, name, self.tcp_only, Some(ROOM)).await {
+                    match query(*server, name, self.tcp_only, Some(EDNS_PAYLOAD)).await {
                         Err(Reason::NotUnderstood) => query(*server, name, self.tcp_only, None).await,
                         answer => answer,
                     }
                 };
                 let answer = tokio::time::timeout(self.timeout, query).await;
-                match answer.unwrap_or_else(|_| Err(Reason::Unreached("i/o timeout".to_owned()))) {
+                match answer.unwrap_or_else(|_| Err(Reason::Unreachable("i/o timeout".to_owned()))) {
                     Ok(records) => return Ok(records),
-                    Err(Reason::Nothing) => return Err((Some(*server), Reason::Nothing)),
+                    Err(Reason::NotFound) => return Err((Some(*server), Reason::NotFound)),
                     Err(reason) => last = (Some(*server), reason),
                 }
             }
@@ -272,65 +271,65 @@ fn address(server: &ScopedIp) -> SocketAddr {
     }
 }
 
-/// Queries a server over UDP, and over TCP if the answer is truncated. `room` is how long a datagram may be, for servers with EDNS.
+/// Queries a server over UDP, and over TCP if the response is truncated. `edns_payload` is the longest datagram to announce with EDNS, or None for no EDNS.
 async fn query<R: Record>(
     server: SocketAddr,
     name: &str,
     tcp_only: bool,
-    room: Option<u16>,
+    edns_payload: Option<u16>,
 ) -> Result<Vec<R>, Reason> {
-    let unreached = |error: io::Error| Reason::Unreached(error.to_string());
-    let id = getrandom::u32().map_err(|error| Reason::Unreached(error.to_string()))? as u16;
-    let question = question(id, name, R::TYPE, room).ok_or(Reason::Nothing)?;
+    let unreachable = |error: io::Error| Reason::Unreachable(error.to_string());
+    let id = getrandom::u32().map_err(|error| Reason::Unreachable(error.to_string()))? as u16;
+    let question = question(id, name, R::TYPE, edns_payload).ok_or(Reason::NotFound)?;
     if !tcp_only {
         let local: SocketAddr = match server {
             SocketAddr::V4(_) => ([0, 0, 0, 0], 0).into(),
             SocketAddr::V6(_) => ([0u16; 8], 0).into(),
         };
-        // A random port for each query makes forged answers unlikely.
-        let socket = UdpSocket::bind(local).await.map_err(unreached)?;
-        socket.connect(server).await.map_err(unreached)?;
-        socket.send(&question).await.map_err(unreached)?;
+        // A random port for each query makes forged responses unlikely.
+        let socket = UdpSocket::bind(local).await.map_err(unreachable)?;
+        socket.connect(server).await.map_err(unreachable)?;
+        socket.send(&question).await.map_err(unreachable)?;
         let mut buffer = vec![0; MAX_DATAGRAM];
         loop {
-            let length = socket.recv(&mut buffer).await.map_err(unreached)?;
+            let length = socket.recv(&mut buffer).await.map_err(unreachable)?;
             match read(&buffer[..length], id, name) {
                 DnsReply::Whole(records) => return records,
-                DnsReply::Cut => break,
-                // A forged or malformed answer. The right one may follow.
+                DnsReply::Truncated => break,
+                // The packet is forged or malformed. The real response may follow.
                 DnsReply::None => {}
             }
         }
     }
-    let mut stream = TcpStream::connect(server).await.map_err(unreached)?;
-    let length = u16::try_from(question.len()).map_err(|_| Reason::Nothing)?;
-    stream.write_all(&[&length.to_be_bytes()[..], &question].concat()).await.map_err(unreached)?;
-    let length = stream.read_u16().await.map_err(unreached)?;
+    let mut stream = TcpStream::connect(server).await.map_err(unreachable)?;
+    let length = u16::try_from(question.len()).map_err(|_| Reason::NotFound)?;
+    stream.write_all(&[&length.to_be_bytes()[..], &question].concat()).await.map_err(unreachable)?;
+    let length = stream.read_u16().await.map_err(unreachable)?;
     let mut answer = vec![0; length.into()];
-    stream.read_exact(&mut answer).await.map_err(unreached)?;
+    stream.read_exact(&mut answer).await.map_err(unreachable)?;
     match read(&answer, id, name) {
         DnsReply::Whole(records) => records,
-        DnsReply::Cut | DnsReply::None => Err(Reason::Unreadable),
+        DnsReply::Truncated | DnsReply::None => Err(Reason::Unreadable),
     }
 }
 
-fn question(id: u16, name: &str, kind: TYPE, room: Option<u16>) -> Option<Vec<u8>> {
+fn question(id: u16, name: &str, kind: TYPE, edns_payload: Option<u16>) -> Option<Vec<u8>> {
     let mut packet = Packet::new_query(id);
     packet.set_flags(PacketFlag::RECURSION_DESIRED);
     let (kind, class) = (QTYPE::TYPE(kind), QCLASS::CLASS(CLASS::IN));
     packet.questions.push(Question::new(Name::new(name).ok()?, kind, class, false));
     *packet.opt_mut() =
-        room.map(|udp_packet_size| OPT { udp_packet_size, version: 0, opt_codes: Vec::new() });
+        edns_payload.map(|udp_packet_size| OPT { udp_packet_size, version: 0, opt_codes: Vec::new() });
     packet.build_bytes_vec().ok()
 }
 
 /// A received packet.
 enum DnsReply<R> {
-    /// It is no answer to the query.
+    /// The packet is not a response to the query.
     None,
-    /// It is truncated.
-    Cut,
-    /// It is complete.
+    /// The response is truncated.
+    Truncated,
+    /// The response is complete.
     Whole(Result<Vec<R>, Reason>),
 }
 
@@ -339,7 +338,7 @@ fn read<R: Record>(bytes: &[u8], id: u16, name: &str) -> DnsReply<R> {
         // A truncated packet may end within a record.
         let has = |flags| header_buffer::has_flags(bytes, flags).unwrap_or_default();
         let is_ours = header_buffer::id(bytes).is_ok_and(|other| other == id) && has(PacketFlag::RESPONSE);
-        return if is_ours && has(PacketFlag::TRUNCATION) { DnsReply::Cut } else { DnsReply::None };
+        return if is_ours && has(PacketFlag::TRUNCATION) { DnsReply::Truncated } else { DnsReply::None };
     };
     let queried = packet.questions.first().map(|question| question.qname.to_string());
     let is_ours = packet.id() == id
@@ -349,13 +348,13 @@ fn read<R: Record>(bytes: &[u8], id: u16, name: &str) -> DnsReply<R> {
         return DnsReply::None;
     }
     if packet.has_flags(PacketFlag::TRUNCATION) {
-        return DnsReply::Cut;
+        return DnsReply::Truncated;
     }
     let records = packet.answers.iter().filter_map(|answer| R::read(&answer.rdata));
     DnsReply::Whole(match packet.rcode() {
-        RCODE::NameError => Err(Reason::Nothing),
+        RCODE::NameError => Err(Reason::NotFound),
         RCODE::NoError => match records.collect::<Vec<R>>() {
-            none if none.is_empty() => Err(Reason::Nothing),
+            none if none.is_empty() => Err(Reason::NotFound),
             records => Ok(records),
         },
         RCODE::FormatError | RCODE::NotImplemented => Err(Reason::NotUnderstood),
@@ -397,7 +396,7 @@ mod tests {
     /// Malformed packets are ignored, without a panic.
     #[test]
     fn malformed_packets_are_ignored() {
-        let good = question(7, "_x._tcp.example", TYPE::SRV, Some(ROOM)).unwrap_or_default();
+        let good = question(7, "_x._tcp.example", TYPE::SRV, Some(EDNS_PAYLOAD)).unwrap_or_default();
         for cut in 0..good.len() {
             assert!(matches!(read::<Service>(&good[..cut], 7, "_x._tcp.example"), DnsReply::None));
             for bit in 0..8 {
@@ -422,11 +421,11 @@ mod tests {
                 let mut buffer = [0; 512];
                 while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
                     let question = Packet::parse(&buffer[..length]).unwrap();
-                    let room = question.opt().map(|opt| usize::from(opt.udp_packet_size));
+                    let edns_payload = question.opt().map(|opt| usize::from(opt.udp_packet_size));
                     let mut reply = Packet::new_reply(question.id());
                     let asked = question.questions[0].clone();
                     reply.questions.push(asked.clone());
-                    if room.is_some() && !knows_edns {
+                    if edns_payload.is_some() && !knows_edns {
                         *reply.rcode_mut() = RCODE::FormatError;
                     } else {
                         for port in 0..count {
@@ -436,7 +435,7 @@ mod tests {
                         }
                     }
                     let mut bytes = reply.build_bytes_vec().unwrap();
-                    if bytes.len() > room.unwrap_or(512) {
+                    if bytes.len() > edns_payload.unwrap_or(512) {
                         reply.answers.clear();
                         reply.set_flags(PacketFlag::TRUNCATION);
                         bytes = reply.build_bytes_vec().unwrap();

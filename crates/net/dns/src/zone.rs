@@ -8,7 +8,7 @@ use std::net::Ipv6Addr;
 fn split(host: &str) -> Option<(&str, &str)> {
     let (address, zone) = host.split_once('%')?;
     address.parse::<Ipv6Addr>().ok()?;
-    // `%25` alone is the interface with that number.
+    // A bare `%25` is not an escape, but the interface with the number 25.
     Some((address, zone.strip_prefix("25").filter(|zone| !zone.is_empty()).unwrap_or(zone)))
 }
 

@@ -15,10 +15,10 @@ pub const OBJECT: u8 = 0x06;
 pub const SEQUENCE: u8 = 0x30;
 /// The tag of a set.
 pub const SET: u8 = 0x31;
-/// The tag of the first optional field. The tags of the others follow.
+/// The context-specific tag `[0]`. The tag `[n]` is `CONTEXT_0 + n`.
 pub const CONTEXT_0: u8 = 0xa0;
 
-/// A value.
+/// One DER value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Value<'a> {
     /// The tag.
@@ -79,7 +79,7 @@ pub fn bytes(bits: &[u8]) -> Option<&[u8]> {
 
 /// An object identifier in dotted form, or else in hexadecimal. Different contents have different texts.
 pub fn id(contents: &[u8]) -> String {
-    // The library drops leading zeros and all bits above the 32nd, so it would read 2.5.4.4294967299 as a common name.
+    // `ObjectIdentifier` drops leading zeros and all bits above the 32nd, so it would read 2.5.4.4294967299 as 2.5.4.3, the common name. Such identifiers are shown in hexadecimal.
     let mut arcs = contents.split_inclusive(|byte| *byte < 0x80);
     let is_exact = !arcs.any(|arc| matches!(arc, [0x80, ..] | [0x90..=0xff, _, _, _, _, ..]));
     let id = ObjectIdentifier::from_bytes(contents).ok().filter(|_| is_exact);

@@ -59,7 +59,7 @@ impl PrivateKey {
     /// Parses all private keys of a file, in PEM, or a single one in DER.
     ///
     /// # Errors
-    /// The file has no private key: what it contains, and what to do.
+    /// The file has no private key. The message describes what it contains, and what to do.
     pub fn read_all(file: &[u8]) -> Result<Vec<Result<PrivateKey, String>>, String> {
         let blocks = pem::blocks(file);
         let found: Vec<Result<PrivateKey, String>> = blocks
@@ -99,10 +99,11 @@ impl PrivateKey {
     /// Parses a key in DER: PKCS #8, PKCS #1 or SEC 1, whatever the label of the block was.
     ///
     /// # Errors
-    /// It is invalid or not supported: why, and what to do.
+    /// The key is invalid or not supported. The message has the reason and the remedy.
     pub fn read(der: &[u8]) -> Result<PrivateKey, String> {
         let values = der::children(der).ok_or(DAMAGED)?;
         match values.as_slice() {
+            // PKCS #8, whose algorithm identifiers are those of RSA, elliptic curves and Ed25519 in the first three arms.
             [(INTEGER, _), (SEQUENCE, algorithm), (OCTETS, key), ..] => {
                 let algorithm = der::inside(algorithm).ok_or(DAMAGED)?;
                 let Some((OBJECT, id)) = algorithm.first() else { return Err(DAMAGED.to_owned()) };
@@ -113,20 +114,21 @@ impl PrivateKey {
                         _ => Err(DAMAGED.to_owned()),
                     },
                     "1.3.101.112" => ed25519(key),
-                    "1.2.840.113549.1.1.10" => Err(useless("an RSA-PSS key")),
-                    "1.2.840.10040.4.1" => Err(useless("a DSA key")),
-                    "1.3.101.113" => Err(useless("an Ed448 key")),
-                    "1.3.101.110" | "1.3.101.111" => Err(useless("a key for key agreement (X25519 or X448)")),
-                    other => Err(useless(&format!("a key of type {other}"))),
+                    "1.2.840.113549.1.1.10" => Err(unsupported("an RSA-PSS key")),
+                    "1.2.840.10040.4.1" => Err(unsupported("a DSA key")),
+                    "1.3.101.113" => Err(unsupported("an Ed448 key")),
+                    "1.3.101.110" | "1.3.101.111" => Err(unsupported("a key for key agreement (X25519 or X448)")),
+                    other => Err(unsupported(&format!("a key of type {other}"))),
                 }
             }
+            // SEC 1.
             [(INTEGER, _), (OCTETS, secret), rest @ ..] => {
                 let parameters = rest.iter().find(|(tag, _)| *tag == CONTEXT_0);
                 let parameters = parameters.and_then(|(_, parameters)| der::inside(parameters));
                 on_curve(parameters.iter().flatten().next(), secret)
             }
             numbers if numbers.len() == 6 && numbers.iter().all(|(tag, _)| *tag == INTEGER) => {
-                Err(useless("a DSA key"))
+                Err(unsupported("a DSA key"))
             }
             [(INTEGER, _), (INTEGER, _), (INTEGER, _), ..] => rsa(der),
             [(SEQUENCE, _), (OCTETS, _)] => Err(Locked.to_string()),
@@ -139,7 +141,7 @@ impl PrivateKey {
         &self.public
     }
 
-    /// What speaks against signing with the key, if anything does.
+    /// If signing with this key is unsafe, the reason and the remedy.
     pub fn weakness(&self) -> Option<&'static str> {
         matches!(self.signer, Signer::Rsa(_)).then_some(
             "signing with this RSA key is not constant-time, so a timing attack could reveal the key \
@@ -155,7 +157,7 @@ impl PrivateKey {
             _ => 0,
         };
         match (self.public.kind, algorithm) {
-            // The padded hash must fit into the modulus.
+            // The padded hash must fit into the modulus. PKCS #1 v1.5 adds a DigestInfo prefix of 19 bytes and at least 11 bytes of padding.
             (Kind::Rsa, Algorithm::RsaPkcs1(hash)) => hash.length() + 19 + 11 <= length,
             (Kind::Rsa, Algorithm::RsaPss(hash)) => 2 * hash.length() + 2 <= length,
             (Kind::P256, Algorithm::Ecdsa(Hash::Sha256))
@@ -216,7 +218,7 @@ fn with_ring(key: &RsaKeyPair, encoding: &'static dyn RsaEncoding, message: &[u8
     Some(signature)
 }
 
-fn useless(what: &str) -> String {
+fn unsupported(what: &str) -> String {
     format!(
         "the private key is {what}, which is not supported. Generate an RSA, ECDSA (P-256, P-384 or P-521) \
          or Ed25519 key, for example with `openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256`, \
@@ -246,7 +248,7 @@ fn on_curve(curve: Option<&(u8, &[u8])>, secret: &[u8]) -> Result<PrivateKey, St
                 "1.3.132.0.10" => "secp256k1",
                 other => other,
             };
-            return Err(useless(&format!("a key on the curve {name}")));
+            return Err(unsupported(&format!("a key on the curve {name}")));
         }
     };
     // Some programs omit leading zeros or add one.

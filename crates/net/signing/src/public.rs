@@ -156,7 +156,7 @@ impl PublicKey {
     /// Parses the public key in a PEM file, or that of a certificate in it.
     ///
     /// # Errors
-    /// There is none: what the file contains instead.
+    /// The file has no valid public key. The message describes what it contains instead.
     pub fn read_file(file: &[u8]) -> Result<PublicKey, String> {
         const DAMAGED: &str = "the public key is damaged";
         let is_public = |block: &&Block| matches!(block.kind, pem::Kind::Certificate | pem::Kind::PublicKey);
@@ -171,7 +171,7 @@ impl PublicKey {
         let values = der::children(der).ok_or(DAMAGED)?;
         let key = match (block.kind, values.as_slice()) {
             (pem::Kind::Certificate, [(SEQUENCE, signed), ..]) => {
-                // The fifth sequence, after those of the algorithm, the issuer, the validity and the subject.
+                // The public key is the fifth sequence, after the algorithm, the issuer, the validity and the subject.
                 let signed = der::inside(signed).ok_or(DAMAGED)?;
                 signed
                     .iter()
@@ -249,7 +249,7 @@ impl PublicKey {
         }
     }
 
-    /// Verifies with an RSA key that is too small for ring; None if it is not.
+    /// Verifies a signature with an RSA key that is too small for ring. `None` if the key is large enough for ring.
     fn has_signed_small(&self, algorithm: Algorithm, message: &[u8], signature: &[u8]) -> Option<bool> {
         /// The encoded length of a key with 2048 bits and the usual exponent.
         const LEAST_OF_RING: usize = 270;
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_whose_signatures_take_a_telling_time_are_named() {
+    fn keys_without_constant_time_signing_are_reported() {
         let weak = ["rsa-1024", "rsa-5120", "rsa-e3"];
         for name in ["rsa-1024", "rsa-2048", "rsa-5120", "rsa-e3", "leaf", "ed25519"] {
             assert_eq!(key(name).weakness().is_some(), weak.contains(&name), "{name}");
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn signatures_on_curves_have_two_forms() {
+    fn ecdsa_signatures_convert_between_der_and_fixed_length() {
         use crate::ecdsa;
         for (name, length) in [("leaf", 64), ("p-384", 96), ("p-521", 132)] {
             let key = key(name);

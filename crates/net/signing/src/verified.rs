@@ -10,13 +10,13 @@ use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use crate::{Algorithm, PublicKey};
 
-/// The most signatures that are remembered, in less than a megabyte. The next one starts an empty set.
+/// The most signatures that are remembered, in less than a megabyte. A full set is cleared.
 const CAPACITY: usize = 16_384;
 
 /// The SHA-256 of a key, an algorithm, a message and its signature.
 type Fingerprint = [u8; SHA256_OUTPUT_LEN];
 
-/// Verifies signatures, and each valid one only once.
+/// A cache of valid signatures, so that each is verified only once.
 #[derive(Default)]
 pub struct VerifiedSignatures(Mutex<BTreeSet<Fingerprint>>);
 
@@ -61,7 +61,7 @@ impl VerifiedSignatures {
     }
 }
 
-/// Each part follows its length, so that no byte can move from one part to the next.
+/// Hashes the parts, each prefixed with its length, so that no byte can move from one part to the next.
 fn fingerprint(parts: &[&[u8]]) -> Fingerprint {
     let mut digest = Context::new(&SHA256);
     for part in parts {

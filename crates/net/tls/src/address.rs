@@ -9,13 +9,13 @@ use tokio::time::timeout;
 
 use crate::names::Names;
 
-/// How long the names of a certificate may take to look up.
+/// The time limit of one DNS lookup.
 const LOOKUP: Duration = Duration::from_secs(5);
 
-/// The file with the names of hosts, which comes before name servers.
+/// The hosts file, which is consulted before name servers.
 const HOSTS: &str = "/etc/hosts";
 
-/// Looks up names and addresses. Tests have their own.
+/// Looks up names and addresses. Tests substitute their own implementation.
 pub(crate) trait Resolver {
     /// All names of an address.
     fn names(&self, address: IpAddr) -> impl Future<Output = Vec<String>> + Send;
@@ -40,7 +40,7 @@ impl Resolver for System {
         let (system, servers) =
             tokio::join!(timeout(LOOKUP, system), timeout(LOOKUP, servers.names(address)));
         let system = system.ok().and_then(Result::ok).flatten();
-        // Without a name it returns the address.
+        // If the address has no name, the system's resolver returns the address itself.
         let system = system.filter(|name| name.parse::<IpAddr>().is_err());
         system.into_iter().chain(servers.unwrap_or_default()).collect()
     }
@@ -53,7 +53,7 @@ impl Resolver for System {
     }
 }
 
-/// The names of an address in such a file, from all lines.
+/// All names of an address in the text of a hosts file.
 fn names_in(file: &str, address: IpAddr) -> Vec<String> {
     let lines = file.lines().map(|line| line.split('#').next().unwrap_or_default().split_whitespace());
     let mut names = Vec::new();
@@ -66,10 +66,10 @@ fn names_in(file: &str, address: IpAddr) -> Vec<String> {
     names
 }
 
-/// Checks that one of the names stands for the address. A certificate without names is valid for any address.
+/// Checks that a certificate's `names` cover the address `remote`: directly, by a reverse lookup of the address, or by a forward lookup of a name. A certificate without names is valid for any address.
 ///
 /// # Errors
-/// None of the names does.
+/// No name or address in the certificate matches.
 pub(crate) async fn check(names: &Names, remote: IpAddr, resolver: &impl Resolver) -> Result<(), String> {
     let remote = remote.to_canonical();
     if names.hosts.is_empty() && names.addresses.is_empty() {

@@ -1,20 +1,19 @@
-//! Reads certificates.
+//! Parses X.509 certificates.
 //!
-//! They are read as in Go: version 1 is accepted, and so is a name in any character set. [`crate::trust`] decides whether a
-//! certificate is trusted.
+//! Certificates are parsed as in Go: version 1 is accepted, and so is a name in any character set. [`crate::trust`] decides whether a certificate is trusted.
 
 use rustls_pki_types::CertificateDer;
 use signing::der::{self, BITS, CONTEXT_0, INTEGER, OBJECT, SEQUENCE, SET, Value, magnitude};
 use signing::{Algorithm, PublicKey, algorithm_name};
 use time::{Date, Month, PrimitiveDateTime, Time};
 
-use crate::extensions::{Authority, Extensions, Usages, Use};
+use crate::extensions::{CaProperties, Extensions, Usages, Use};
 use crate::names::{Constraints, Names};
 
 /// A certificate that could be read, trusted or not.
 #[derive(Debug)]
 pub(crate) struct Certificate {
-    /// All of it, without what openssl appends to a `TRUSTED CERTIFICATE`.
+    /// The whole certificate in DER, without the trust settings that openssl appends to a `TRUSTED CERTIFICATE`.
     pub(crate) der: CertificateDer<'static>,
     /// The serial number, without leading zeros.
     pub(crate) serial: Vec<u8>,
@@ -32,8 +31,8 @@ pub(crate) struct Certificate {
     pub(crate) signed: Signed,
     pub(crate) names: Names,
     pub(crate) constraints: Option<Constraints>,
-    pub(crate) authority: Authority,
-    /// Its extended key usage; any use if there is none.
+    pub(crate) ca_properties: CaProperties,
+    /// The extended key usage. `None` allows any use.
     usages: Option<Usages>,
     /// The id of a critical extension that is not understood.
     pub(crate) critical: Option<String>,
@@ -53,16 +52,16 @@ pub(crate) struct Signed {
 pub(crate) const MALFORMED: &str = "x509: malformed certificate";
 
 impl Certificate {
-    /// Reads a certificate. Bytes after it are ignored: openssl writes notes there.
+    /// Reads a certificate. Bytes after it are ignored: openssl writes its trust settings there.
     ///
     /// # Errors
-    /// It is malformed. The message contains nothing of its text.
+    /// The certificate is malformed. The message contains no part of the input.
     pub(crate) fn read(mut der: &[u8]) -> Result<Certificate, String> {
         let all = der::take(&mut der).filter(|all| all.tag == SEQUENCE).ok_or(MALFORMED)?;
         let parts = der::values(all.contents).ok_or(MALFORMED)?;
         let [message, algorithm, signature] = parts.as_slice() else { return Err(MALFORMED.to_owned()) };
         let values = der::values(message.contents).filter(|_| message.tag == SEQUENCE).ok_or(MALFORMED)?;
-        // The number of version 1 is left out, and version 3 has the number 2.
+        // The version field is absent for version 1, and has the value 2 for version 3.
         let (version, values) = match values.split_first() {
             Some((Value { tag: CONTEXT_0, contents: [INTEGER, 1, version], .. }, rest)) => (*version, rest),
             _ => (0, values.as_slice()),
@@ -81,7 +80,7 @@ impl Certificate {
         let [not_before, not_after] = times.as_slice() else { return Err(MALFORMED.to_owned()) };
         let seconds = |time| seconds(time).ok_or("x509: malformed time");
         let extensions = rest.iter().find(|value| value.tag == CONTEXT_0 + 3).map(|value| value.contents);
-        let Extensions { names, constraints, authority, usages, critical } =
+        let Extensions { names, constraints, ca_properties, usages, critical } =
             Extensions::read(version, extensions.unwrap_or_default())?;
         Ok(Certificate {
             der: CertificateDer::from(all.whole.to_vec()),
@@ -100,7 +99,7 @@ impl Certificate {
             },
             names,
             constraints,
-            authority,
+            ca_properties,
             usages,
             critical,
         })
@@ -112,7 +111,7 @@ impl Certificate {
     }
 }
 
-/// A time in seconds since 1970. Its year has two digits, or four.
+/// Parses a UTCTime (tag 0x17, with a year of two digits) or a GeneralizedTime (tag 0x18) into seconds since 1970.
 fn seconds(value: &Value<'_>) -> Option<i64> {
     let digits = value.contents.strip_suffix(b"Z")?;
     let number = |range: std::ops::Range<usize>| {
@@ -133,8 +132,7 @@ fn seconds(value: &Value<'_>) -> Option<i64> {
     (digits.len() == rest + 10).then(|| PrimitiveDateTime::new(date, time).assume_utc().unix_timestamp())
 }
 
-/// The last common name, in any character set. If it cannot be read, that is an error: the one before it may be another
-/// user's.
+/// The last common name of a subject, in any character set. An unreadable one is an error, because falling back to an earlier common name could authenticate another user.
 fn common_name(subject: &[u8]) -> Result<String, String> {
     let mut last = String::new();
     for (tag, set) in der::inside(subject).ok_or(MALFORMED)? {
@@ -164,7 +162,7 @@ fn text(tag: u8, bytes: &[u8]) -> Option<String> {
     match tag {
         UTF8 => String::from_utf8(bytes.to_vec()).ok(),
         NUMERIC => ascii(|byte| byte.is_ascii_digit() || *byte == b' '),
-        // `*` and `&` are not allowed there, but they occur.
+        // The standard does not allow `*` and `&` in a PrintableString, but real certificates have them.
         PRINTABLE => ascii(|byte| byte.is_ascii_alphanumeric() || b" '()+,-./:=?*&".contains(byte)),
         // In practice these are Latin-1, not T.61.
         T61 => Some(bytes.iter().map(|byte| char::from(*byte)).collect()),
@@ -176,7 +174,7 @@ fn text(tag: u8, bytes: &[u8]) -> Option<String> {
         }
         BMP => {
             let (letters, rest) = bytes.as_chunks::<2>();
-            // Some end with a zero.
+            // Some BMPStrings end with a terminating zero.
             let letters = letters.strip_suffix(&[[0, 0]]).unwrap_or(letters);
             let letters = letters.iter().map(|letter| char::from_u32(u16::from_be_bytes(*letter).into()));
             rest.is_empty().then(|| letters.collect::<Option<String>>())?
@@ -192,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_have_two_forms() {
+    fn utc_and_generalized_times_parse() {
         let read = |tag, text: &str| seconds(&Value { tag, contents: text.as_bytes(), whole: &[] });
         assert_eq!(read(0x17, "700101000000Z"), Some(0));
         assert_eq!(read(0x17, "500101000000Z"), Some(-631_152_000));
@@ -213,7 +211,7 @@ mod tests {
         }
     }
 
-    /// Whatever somebody sends is read or refused; nothing is a panic.
+    /// Any input is either parsed or refused.
     #[test]
     fn malformed_certificates_are_refused_without_a_panic() {
         let data = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/openssl/");

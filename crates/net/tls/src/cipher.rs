@@ -51,7 +51,7 @@ impl Ciphers {
     /// The suites with these names. Weak ones are ignored if there is a supported one: widely copied lists contain them.
     ///
     /// # Errors
-    /// A name is unknown, in etcd's words; or all suites are unsupported.
+    /// A name is unknown, which gives etcd's message, or a weak suite is listed without any supported suite of TLS 1.2.
     pub fn new(names: Vec<String>) -> Result<Ciphers, Error> {
         let is_usable = names.iter().any(|name| SUITES.iter().any(|(known, _)| known == name));
         for name in &names {
@@ -73,7 +73,7 @@ impl Ciphers {
         Ok(Ciphers(names))
     }
 
-    /// Whether none is named.
+    /// Whether the list names no suite, so that all are enabled.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

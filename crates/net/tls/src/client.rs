@@ -16,17 +16,17 @@ use tokio_rustls::TlsConnector;
 
 use crate::material;
 use crate::reload::Reloading;
-use crate::revocation::List;
-use crate::verify::{Rules, Servers, Why};
+use crate::revocation::RevocationList;
+use crate::verify::{Rules, ServerVerifier, RefusalSlot};
 use crate::{CertificateFiles, Error, Expiry, Gate, Settings, Socket, Stream};
 
 /// Makes TLS connections to servers. Clones share their state. The default client has no certificate and trusts the
-/// system's authorities.
+/// system's CAs.
 #[derive(Clone)]
 pub struct Client {
     number: u64,
-    ready: Arc<Reloading<Ready>>,
-    revoked: Option<Arc<List>>,
+    credentials: Arc<Reloading<Credentials>>,
+    revoked: Option<Arc<RevocationList>>,
     /// The name that servers' certificates must have, instead of the host's.
     expected: Option<String>,
     gate: Option<Gate>,
@@ -49,19 +49,19 @@ impl Client {
     /// A client with these settings. Its files are read at once.
     ///
     /// # Errors
-    /// The settings are invalid, or a file is.
+    /// The settings or one of the files are invalid.
     pub fn new(settings: Settings) -> Result<Client, Error> {
         if !settings.is_empty() {
             settings.check()?;
         } else if settings.trusted_ca_file.is_none() {
-            // The system's authorities take long to read, and may never be needed.
+            // The system's CAs are slow to read, and may never be needed.
             return Ok(Client::unread(settings, None));
         } else if settings.self_signed {
-            material::authorities(settings.trusted_ca_file.as_deref())?;
+            material::trusted_cas(settings.trusted_ca_file.as_deref())?;
         }
-        let revoked = List::of(&settings)?;
+        let revoked = RevocationList::of(&settings)?;
         let client = Client::unread(settings, revoked);
-        Ok(Client { ready: client.ready.loaded()?, ..client })
+        Ok(Client { credentials: client.credentials.loaded()?, ..client })
     }
 
     /// Offers these protocols (ALPN), the preferred one first. The files are not read again, so they may be pipes.
@@ -79,12 +79,13 @@ impl Client {
         Client { number: next_number(), gate: Some(gate), ..self }
     }
 
-    /// Takes a new connection, with or without TLS to follow.
+    /// Puts a new connection behind this client's gate, if it has one. Call it before the handshake, and also for connections without TLS.
     pub fn adopt(&self, socket: Socket) -> Socket {
         Gate::wrap(self.gate.as_ref(), socket)
     }
 
-    fn unread(settings: Settings, revoked: Option<Arc<List>>) -> Client {
+    /// A client whose files are read only when it first needs them.
+    fn unread(settings: Settings, revoked: Option<Arc<RevocationList>>) -> Client {
         let files: Vec<PathBuf> = [
             &settings.cert_file,
             &settings.key_file,
@@ -97,29 +98,29 @@ impl Client {
         .cloned()
         .collect();
         let list = revoked.clone();
-        let ready = Reloading::new(files, move || Ready::new(&settings, list.as_deref()));
-        Client { number: next_number(), ready, revoked, expected: None, gate: None, protocols: &[] }
+        let credentials = Reloading::new(files, move || Credentials::new(&settings, list.as_deref()));
+        Client { number: next_number(), credentials, revoked, expected: None, gate: None, protocols: &[] }
     }
 
     /// See [`crate::Server::reload`].
     pub async fn reload(&self) {
         let list = OptionFuture::from(self.revoked.as_ref().map(|list| list.file.reload()));
-        tokio::join!(self.ready.reload(), list);
+        tokio::join!(self.credentials.reload(), list);
     }
 
-    /// Why signing with the key in use is unsafe.
+    /// If signing with the key in use is unsafe, the reason.
     pub fn weakness(&self) -> Option<String> {
-        self.ready.now_or_before().ok()?.weakness.clone()
+        self.credentials.now_or_before().ok()?.weakness.clone()
     }
 
     /// When the certificates in use expire. `now` is in seconds since 1970.
     pub fn expiries(&self, now: i64) -> Vec<Expiry> {
-        self.ready.now_or_before().map(|ready| ready.files.expiries(now)).unwrap_or_default()
+        self.credentials.now_or_before().map(|credentials| credentials.files.expiries(now)).unwrap_or_default()
     }
 
     /// Why the files could not be loaded by the last [`Client::reload`].
     pub fn failure(&self) -> Option<String> {
-        self.ready.failure()
+        self.credentials.failure()
     }
 
     /// A number that no other client of this process has.
@@ -127,9 +128,9 @@ impl Client {
         self.number
     }
 
-    /// The certificates that it presents.
+    /// The certificates that this client presents.
     pub(crate) fn chain(&self) -> Vec<CertificateDer<'static>> {
-        self.ready.now_or_before().map(|ready| ready.chain.clone()).unwrap_or_default()
+        self.credentials.now_or_before().map(|credentials| credentials.chain.clone()).unwrap_or_default()
     }
 
     /// Performs the handshake with a host: a name, or an address without brackets. There is no time limit.
@@ -138,15 +139,15 @@ impl Client {
     /// One side does not trust the other, or this side's files cannot be read.
     pub async fn connect(&self, socket: Socket, host: &str) -> io::Result<Stream> {
         self.reload().await;
-        let ready = self.ready.now_or_before().map_err(|error| io::Error::other(error.to_string()))?;
+        let credentials = self.credentials.now_or_before().map_err(|error| io::Error::other(error.to_string()))?;
         let host = self.expected.as_deref().unwrap_or(host);
-        // Certificates have names without the dot that makes them full ones.
+        // Certificates list names without the trailing dot of a fully qualified name.
         let host = dns::without_zone(host.strip_suffix('.').unwrap_or(host));
         let name = ServerName::try_from(host.to_owned()).map_err(|_| {
             io::Error::new(io::ErrorKind::InvalidInput, format!("invalid host name for TLS: {host:?}"))
         })?;
-        let why = Why::default();
-        let mut config = ready.config(why.clone()).map_err(io::Error::other)?;
+        let why = RefusalSlot::default();
+        let mut config = credentials.config(why.clone()).map_err(io::Error::other)?;
         config.alpn_protocols = self.protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
         let connecting = TlsConnector::from(Arc::new(config)).connect(name, socket);
         let stream = connecting.await.map_err(|error| io::Error::new(error.kind(), why.of(&error)))?;
@@ -160,29 +161,29 @@ fn next_number() -> u64 {
 }
 
 /// The contents of a client's files.
-struct Ready {
+struct Credentials {
     files: CertificateFiles,
     weakness: Option<String>,
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
     chain: Vec<CertificateDer<'static>>,
-    /// None without a certificate.
+    /// The client's certificate and key, if it has them.
     pair: Option<Arc<SingleCertAndKey>>,
-    /// None if servers' certificates are not checked.
+    /// The rules for servers' certificates; `None` if those are not checked.
     rules: Option<Arc<Rules>>,
 }
 
-impl Ready {
-    fn new(settings: &Settings, revoked: Option<&List>) -> Result<Ready, Error> {
-        let shown = match (&settings.client_cert_file, &settings.client_key_file) {
+impl Credentials {
+    fn new(settings: &Settings, revoked: Option<&RevocationList>) -> Result<Credentials, Error> {
+        let presented = match (&settings.client_cert_file, &settings.client_key_file) {
             (Some(cert), Some(key)) => Some((cert, key)),
             _ => settings.cert_file.as_ref().zip(settings.key_file.as_ref()),
         };
-        let (pair, weakness) = shown.map(|(cert, key)| material::pair(cert, key)).transpose()?.unzip();
+        let (pair, weakness) = presented.map(|(cert, key)| material::pair(cert, key)).transpose()?.unzip();
         let revoked = revoked.map(|list| Arc::clone(&list.file));
         let rules = (!settings.self_signed).then(|| Rules::new(settings, revoked)).transpose()?;
-        let own = shown.map(|(cert, _)| cert).zip(pair.as_deref());
-        let ready = Ready {
+        let own = presented.map(|(cert, _)| cert).zip(pair.as_deref());
+        let credentials = Credentials {
             files: CertificateFiles::in_use(settings, own, rules.as_ref()),
             weakness: weakness.flatten(),
             provider: settings.provider(),
@@ -191,16 +192,16 @@ impl Ready {
             pair: pair.map(|pair| Arc::new(SingleCertAndKey::from(pair))),
             rules: rules.map(Arc::new),
         };
-        ready.config(Why::default()).map_err(|error| Error::Settings(error.to_string()))?;
-        Ok(ready)
+        credentials.config(RefusalSlot::default()).map_err(|error| Error::Settings(error.to_string()))?;
+        Ok(credentials)
     }
 
     /// The configuration of one connection. If its server is refused, the reason is in `why`.
-    fn config(&self, why: Why) -> Result<ClientConfig, rustls::Error> {
+    fn config(&self, why: RefusalSlot) -> Result<ClientConfig, rustls::Error> {
         let builder = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&self.versions)?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Servers { rules: self.rules.clone(), why }));
+            .with_custom_certificate_verifier(Arc::new(ServerVerifier { rules: self.rules.clone(), why }));
         let mut config = match &self.pair {
             Some(pair) => builder.with_client_cert_resolver(Arc::clone(pair) as _),
             None => builder.with_no_client_auth(),

@@ -10,11 +10,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const WARN_AGAIN: Duration = Duration::from_secs(60);
 
 /// The most connections that may be open at a time. Clones share the limit, so that it holds for several listeners
-/// together. Further connections wait in the system's backlog until others end.
+/// together. Further connections wait in the system's backlog until others close.
 #[derive(Clone, Debug)]
 pub struct ConnectionLimit {
     shared: Arc<Semaphore>,
-    /// Further connections, only for listeners with this limit.
+    /// Extra permits that only the listeners with this clone may use.
     reserved: Option<Arc<Semaphore>>,
     warned: Arc<Mutex<Option<Instant>>>,
 }
@@ -26,12 +26,12 @@ pub struct Permit(
 );
 
 impl ConnectionLimit {
-    /// A limit of so many connections.
+    /// A limit of `most` connections.
     pub fn new(most: usize) -> ConnectionLimit {
         ConnectionLimit { shared: semaphore(most), reserved: None, warned: Arc::default() }
     }
 
-    /// The same limit, with so many further connections for listeners with the returned one.
+    /// A clone that shares this limit, and also has `more` permits that are reserved for its own listeners.
     pub fn with_reserved(&self, more: usize) -> ConnectionLimit {
         ConnectionLimit { reserved: Some(semaphore(more)), ..self.clone() }
     }

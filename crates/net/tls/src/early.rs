@@ -1,8 +1,6 @@
 //! Connections that arrive before a member has reached its cluster.
 //!
-//! A gRPC client sends calls to every endpoint that completes a handshake, so it must get none yet. Probes,
-//! browsers and Cairn's own commands are served. The ClientHello tells them apart by its protocols (ALPN), and
-//! stays unread. `transport` does the same for the handshake of HTTP/2.
+//! A gRPC client sends calls to every endpoint that completes a handshake, so its handshake must wait until the member can serve. Probes, browsers and Cairn's own commands are served at once. This module distinguishes them by the ALPN protocols in the ClientHello, which it only peeks at. The crate `transport` does the same for the handshake of HTTP/2.
 
 use std::io;
 use std::time::Duration;
@@ -23,24 +21,25 @@ pub const COMMAND_HEADER_LIST_SIZE: u32 = 0xCA12;
 /// How often a connection is checked for more bytes, and for its end.
 pub(crate) const POLL: Duration = Duration::from_millis(100);
 
-/// The most bytes of a request or a ClientHello that are looked at.
+/// The most bytes of a request or a ClientHello that are peeked at.
 pub(crate) const HEAD: usize = 4096;
 
 /// The part of a ClientHello that has arrived.
 pub(crate) struct Hello<'a> {
     bytes: &'a [u8],
-    /// Whether no more bytes need to be awaited.
+    /// Whether the ClientHello is complete, or fills the [`HEAD`] bytes that are inspected.
     pub(crate) is_whole: bool,
 }
 
 impl Hello<'_> {
-    /// None unless the first bytes of a connection have the header of a handshake record.
+    /// The ClientHello in the first bytes of a connection. `None` unless they begin with the header of a handshake record.
     pub(crate) fn of(head: &[u8]) -> Option<Hello<'_>> {
         let [HANDSHAKE_RECORD, _, _, high, low, bytes @ ..] = head else { return None };
         let length = usize::from(u16::from_be_bytes([*high, *low]));
         Some(Hello { bytes, is_whole: bytes.len() >= length || head.len() == HEAD })
     }
 
+    /// Whether the client offers this ALPN protocol. It searches for the length-prefixed name instead of parsing the extensions.
     pub(crate) fn offers(&self, protocol: &str) -> bool {
         let is_entry =
             |entry: &[u8]| usize::from(entry[0]) == protocol.len() && &entry[1..] == protocol.as_bytes();
@@ -81,7 +80,7 @@ impl Acceptor {
     }
 }
 
-/// Waits before the next look at a connection. Fails if the client has closed it.
+/// Waits before the connection is peeked at again. Fails if the client has closed it.
 pub(crate) async fn pause(mut socket: &Socket) -> io::Result<()> {
     let ready = loop {
         match socket {

@@ -16,7 +16,7 @@ pub enum Error {
         /// The reason.
         error: io::Error,
     },
-    /// A file does not hold what it should.
+    /// A file's contents are invalid.
     Content {
         /// Its path.
         path: PathBuf,
@@ -38,7 +38,7 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Error::Settings(words) => f.write_str(words),
+            Error::Settings(message) => f.write_str(message),
             Error::File { path, error } => write!(f, "open {}: {error}", path.display()),
             Error::Content { path, what } => write!(f, "{}: {what}", path.display()),
         }

@@ -1,4 +1,4 @@
-//! When certificates expire.
+//! Finds out when the certificates of a server or a client expire, so that operators can be warned.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -33,7 +33,7 @@ impl fmt::Display for Expiry {
     }
 }
 
-/// The certificates that were read from the files of one side.
+/// The certificates of one server or client: its own chain and its trusted CAs, each with its file.
 #[derive(Debug)]
 pub struct CertificateFiles {
     own: Option<(PathBuf, Vec<Certificate>)>,
@@ -81,7 +81,7 @@ impl CertificateFiles {
         own.chain(trusted).flatten().collect()
     }
 
-    /// False for a CA that was renewed with the same key, and for an expired one that is only left over in a bundle.
+    /// Whether the expiry of a CA in a bundle matters. It does not if the bundle has a renewal with the same key. Nor does it if the CA has expired, the bundle has a valid CA, and the expired one has not signed this side's own chain.
     fn is_needed(&self, ca: &Certificate, bundle: &[Certificate], now: i64) -> bool {
         let is_renewed = bundle.iter().any(|other| other.is_same_as(ca) && other.not_after > ca.not_after);
         let is_left_over = ca.not_after < now && bundle.iter().any(|other| other.not_after >= now);

@@ -11,20 +11,20 @@ pub(crate) struct Extensions {
     pub(crate) names: Names,
     /// The names that certificates below this one may have.
     pub(crate) constraints: Option<Constraints>,
-    pub(crate) authority: Authority,
-    /// Its extended key usage; any use if there is none.
+    pub(crate) ca_properties: CaProperties,
+    /// The extended key usage. `None` allows any use.
     pub(crate) usages: Option<Usages>,
     /// The id of a critical extension that is not understood.
     pub(crate) critical: Option<String>,
 }
 
-/// Whether a certificate may sign others.
+/// The extensions that decide whether a certificate may act as a CA.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Authority {
+pub(crate) struct CaProperties {
     pub(crate) ca_flag: CaFlag,
-    /// How many other CAs may be between it and the last certificate.
+    /// The most intermediate CAs between this certificate and the leaf.
     pub(crate) path_length: Option<u8>,
-    /// Whether its key usage allows signing certificates; true without that extension.
+    /// Whether the key usage allows signing certificates; true without that extension.
     pub(crate) may_sign: bool,
 }
 
@@ -67,14 +67,14 @@ impl Usages {
 }
 
 impl Extensions {
-    /// Reads the list of extensions. It is empty if there are none.
+    /// Parses the extensions of a certificate with this encoded `version`. `der` is empty if there are none.
     pub(crate) fn read(version: u8, der: &[u8]) -> Result<Extensions, String> {
         // Versions are encoded from 0.
         let ca_flag = if version == 2 { CaFlag::Missing } else { CaFlag::BeforeVersion3 };
         let mut extensions = Extensions {
             names: Names::default(),
             constraints: None,
-            authority: Authority { ca_flag, path_length: None, may_sign: true },
+            ca_properties: CaProperties { ca_flag, path_length: None, may_sign: true },
             usages: None,
             critical: None,
         };
@@ -108,10 +108,10 @@ impl Extensions {
             "2.5.29.19" => {
                 let mut values = der::children(value).ok_or_else(malformed)?.into_iter().peekable();
                 let is_ca = values.next_if(|(tag, _)| *tag == 1).is_some_and(|(_, flag)| flag != [0]);
-                self.authority.ca_flag = if is_ca { CaFlag::True } else { CaFlag::False };
-                self.authority.path_length = match values.next() {
+                self.ca_properties.ca_flag = if is_ca { CaFlag::True } else { CaFlag::False };
+                self.ca_properties.path_length = match values.next() {
                     Some((INTEGER, &[length])) => Some(length),
-                    // No chain is that long.
+                    // A limit that needs several bytes exceeds any real chain, so it counts as no limit.
                     Some((INTEGER, _)) | None => None,
                     Some(_) => return Err(malformed()),
                 };
@@ -121,7 +121,7 @@ impl Extensions {
                 let bits = der::inside(value).ok_or_else(malformed)?;
                 let [(BITS, [_, bits @ ..])] = bits.as_slice() else { return Err(malformed()) };
                 let is_unrestricted = bits.iter().all(|bits| *bits == 0);
-                self.authority.may_sign = is_unrestricted || bits[0] & 0b100 != 0;
+                self.ca_properties.may_sign = is_unrestricted || bits[0] & 0b100 != 0;
             }
             // Extended key usage
             "2.5.29.37" => {
@@ -147,7 +147,7 @@ impl Extensions {
                 return Ok(is_understood);
             }
             // Policies, their mappings and constraints, revocation lists, and key identifiers. They are not used, and as
-            // in Go they may be critical all the same.
+            // in Go they may be marked critical nevertheless.
             "2.5.29.32" | "2.5.29.33" | "2.5.29.36" | "2.5.29.54" | "2.5.29.31" | "2.5.29.35"
             | "2.5.29.14" => {}
             _ => return Ok(false),

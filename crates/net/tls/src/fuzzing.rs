@@ -1,6 +1,6 @@
 //! Reads any bytes as certificates and revocation lists, for the fuzz target and for the test that replays its corpus.
 //!
-//! `rustls-webpki` is the second implementation. The two accept different inputs, but must agree on the meaning of what both accept.
+//! The results are compared with those of `rustls-webpki`. The two parsers accept different inputs, but must agree on the meaning of what both accept.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -26,13 +26,13 @@ pub fn certificate(input: &[u8]) {
             let _ = ours.constraints.as_ref().map(|constraints| constraints.check(&ours.names));
             if let Ok(theirs) = EndEntityCert::try_from(&ours.der) {
                 compare_fields(&ours, &theirs);
-                compare_verdicts(&ours, &theirs);
+                compare_validity(&ours, &theirs);
             }
         }
     }
 }
 
-/// Identifiers are compared as text, so only one encoding may have each text.
+/// Checks that no two encodings of an object identifier have the same text, since the product compares identifiers as text.
 fn check_identifiers(der: &[u8]) {
     let values = (0..der.len()).filter(|at| der[*at] == OBJECT).filter_map(|at| der::take(&mut &der[at..]));
     for value in values {
@@ -78,8 +78,8 @@ fn compare_fields(ours: &Certificate, theirs: &EndEntityCert<'_>) {
     }
 }
 
-/// webpki checks the times, `CA:TRUE` and the uses before it looks for an issuer, so its errors reveal them.
-fn compare_verdicts(ours: &Certificate, theirs: &EndEntityCert<'_>) {
+/// Compares the validity period, the CA flag and the key usages with webpki's. webpki checks these before it searches for an issuer, so its errors reveal them.
+fn compare_validity(ours: &Certificate, theirs: &EndEntityCert<'_>) {
     for now in [ours.not_before - 1, ours.not_before, ours.not_after, ours.not_after + 1] {
         let Ok(seconds) = u64::try_from(now) else { continue };
         let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
@@ -88,10 +88,10 @@ fn compare_verdicts(ours: &Certificate, theirs: &EndEntityCert<'_>) {
             match theirs.verify_for_usage(&[], &[], &[], time, usage, None, None).err() {
                 Some(Error::CertNotValidYet { .. }) => assert!(now < ours.not_before),
                 Some(Error::CertExpired { .. }) => assert!(now > ours.not_after),
-                Some(Error::CaUsedAsEndEntity) => assert_eq!(ours.authority.ca_flag, CaFlag::True),
+                Some(Error::CaUsedAsEndEntity) => assert_eq!(ours.ca_properties.ca_flag, CaFlag::True),
                 Some(Error::UnknownIssuer) => {
                     assert!((ours.not_before..=ours.not_after).contains(&now));
-                    assert!(ours.is_for(use_) && ours.authority.ca_flag != CaFlag::True);
+                    assert!(ours.is_for(use_) && ours.ca_properties.ca_flag != CaFlag::True);
                 }
                 _ => {}
             }

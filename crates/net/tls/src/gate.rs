@@ -13,7 +13,7 @@ use crate::Socket;
 /// What happens to the connections of a [`Gate`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Traffic {
-    /// They work.
+    /// Reads and writes proceed normally.
     #[default]
     Flows,
     /// Reads and writes wait, as on a network that drops all packets.
@@ -89,7 +89,7 @@ impl Gated {
             Poll::Pending => state.wakers.insert((self.number, direction), context.waker().clone()),
             Poll::Ready(_) => None,
         };
-        // Dropping a waker can drop a task with its connections, which take the lock.
+        // Unlock before dropping the waker: that can drop a task with its connections, whose `Drop` locks the state.
         drop(state);
         drop(replaced);
         result

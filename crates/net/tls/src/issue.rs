@@ -1,6 +1,6 @@
-//! The CAs and certificates of `cairn cert` and `cairn init`.
+//! Creates the CAs, certificates and revocation lists of `cairn cert` and `cairn init`.
 //!
-//! Members have an authority of their own, so that no client's certificate is taken for a member's.
+//! Peer certificates have a CA of their own, so that no client's certificate can pass for a member's.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -18,26 +18,26 @@ use crate::certificate::Certificate;
 use crate::{Error, Issued, Serial, material};
 
 /// The lifetime of a CA.
-const AUTHORITY: Duration = Duration::days(3650);
-/// How far the clock of a machine may be behind.
+const CA_LIFETIME: Duration = Duration::days(3650);
+/// Certificates are backdated by this much, since the clock of a machine may be behind.
 const CLOCK_LAG: Duration = Duration::hours(1);
 /// Cairn 0.4.0 and earlier appended this to the name of a CA.
 const OLD_SUFFIX: &str = ", for trying out";
 
-/// Who is to have a certificate.
+/// The party for which a certificate is issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Holder<'a> {
-    /// A server for clients, under these names and addresses.
+    /// A member's client port, with these names and addresses.
     Server(&'a [String]),
-    /// A member for other members, under these names and addresses.
+    /// A member's peer port, with these names and addresses.
     Peer(&'a [String]),
     /// A client, with the name of its user.
     Client(&'a str),
 }
 
 impl Holder<'_> {
-    /// The authority that signs: the name of its files, and its own.
-    pub fn authority(&self) -> (&'static str, &'static str) {
+    /// The CA that signs for this holder: the base name of its files, and its common name.
+    pub fn ca_names(&self) -> (&'static str, &'static str) {
         match self {
             Holder::Server(_) | Holder::Client(_) => ("ca", "Cairn's clients and servers"),
             Holder::Peer(_) => ("peer-ca", "Cairn's members"),
@@ -55,11 +55,10 @@ pub struct Signer<'a> {
 }
 
 impl Signer<'_> {
-    /// Makes `NAME.crt` and `NAME.key` in a folder, and the authority if it is not there yet. Returns the files that are new. Files that are
-    /// there stay, and are an error, unless they are to be replaced; an authority is never replaced. `record` gets the certificate before it is written.
+    /// Creates `NAME.crt` and `NAME.key` in `dir`, and the CA if it does not exist yet. Returns the new files. An existing file is an error unless `replace` is set, and a CA is never replaced. `record` is called with the certificate before that is written.
     ///
     /// # Errors
-    /// A name is none, or a file cannot be written.
+    /// A name is invalid or reserved, or a file cannot be written.
     pub fn issue(
         &self,
         dir: &Path,
@@ -69,11 +68,11 @@ impl Signer<'_> {
         record: impl FnOnce(Issued) -> Result<(), String>,
     ) -> Result<Vec<PathBuf>, Error> {
         let files = [dir.join(format!("{name}.crt")), dir.join(format!("{name}.key"))];
-        // Both CAs, whichever signs this certificate. Some file systems ignore case.
-        let cas = [Holder::Server(&[]), Holder::Peer(&[])].map(|holder| holder.authority().0);
+        // The names of both CAs are reserved, whichever signs this certificate. Some file systems ignore case.
+        let cas = [Holder::Server(&[]), Holder::Peer(&[])].map(|holder| holder.ca_names().0);
         if cas.iter().any(|ca| ca.eq_ignore_ascii_case(name)) {
-            let words = "this name is reserved for the CA, which is created with the first certificate: choose another name";
-            return Err(Error::content(&files[0], words));
+            let message = "this name is reserved for the CA, which is created with the first certificate: choose another name";
+            return Err(Error::content(&files[0], message));
         }
         if let Some(there) = files.iter().find(|file| !replace && file.exists()) {
             return Err(Error::file(there, io::ErrorKind::AlreadyExists.into()));
@@ -86,10 +85,10 @@ impl Signer<'_> {
         let mut params = CertificateParams::new(hosts).map_err(wrong)?;
         params.distinguished_name = match common_name {
             Some(user) => named(DnType::CommonName, user),
-            // A common name would be a user's: members show their certificates as clients, too.
+            // A member gets no common name: it also presents its certificate as a client, and would then authenticate as that user.
             None => named(DnType::OrganizationName, "Cairn"),
         };
-        last(&mut params, Duration::days(self.days.into()));
+        set_validity(&mut params, Duration::days(self.days.into()));
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -97,7 +96,7 @@ impl Signer<'_> {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         fs::create_dir_all(dir).map_err(|error| Error::file(dir, error))?;
-        let (issuer, mut made) = authority(self.ca_dir, holder)?;
+        let (issuer, mut made) = load_or_create_ca(self.ca_dir, holder)?;
         let key = KeyPair::generate().map_err(wrong)?;
         let certificate = params.signed_by(&key, &issuer).map_err(wrong)?;
         Certificate::read(certificate.der()).map(Issued).and_then(record).map_err(Error::Settings)?;
@@ -108,8 +107,7 @@ impl Signer<'_> {
     }
 }
 
-/// A list of the CA of `holder`, with serial numbers and the times of their revocation. It never expires, and is in DER, since etcd
-/// reads nothing else.
+/// Creates a revocation list that is signed by the CA of `holder`, from serial numbers and the times of their revocation. The list never expires, and is in DER, since etcd reads nothing else.
 ///
 /// # Errors
 /// The CA cannot be read.
@@ -133,29 +131,29 @@ pub fn revocation_list(
         revoked_certs: revoked.iter().map(entry).collect(),
         key_identifier_method: KeyIdMethod::Sha256,
     };
-    let list = params.signed_by(&authority(ca_dir, holder)?.0);
+    let list = params.signed_by(&load_or_create_ca(ca_dir, holder)?.0);
     Ok(list.map_err(|error| Error::content(ca_dir, error))?.der().to_vec())
 }
 
-/// The authority in the folder, which is made if there is none. Returns its new files.
-fn authority(dir: &Path, holder: Holder<'_>) -> Result<(Issuer<'static, KeyPair>, Vec<PathBuf>), Error> {
-    let (file, common_name) = holder.authority();
+/// Loads the CA of `holder` from `dir`, or creates it. Also returns the files that it has created.
+fn load_or_create_ca(dir: &Path, holder: Holder<'_>) -> Result<(Issuer<'static, KeyPair>, Vec<PathBuf>), Error> {
+    let (file, common_name) = holder.ca_names();
     let files = [dir.join(format!("{file}.crt")), dir.join(format!("{file}.key"))];
     let wrong = |error: rcgen::Error| Error::content(&files[1], error.to_string());
     let mut params = CertificateParams::default();
     params.distinguished_name = named(DnType::CommonName, common_name);
-    last(&mut params, AUTHORITY);
+    set_validity(&mut params, CA_LIFETIME);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     if files.iter().any(|file| file.exists()) {
         // Fails unless both are there and belong together.
         let (pair, _) = material::pair(&files[0], &files[1])?;
-        // During a replacement the file has two CAs, of which the one with the key signs.
+        // While a CA is being replaced, the file has two CAs. The one that matches the key signs.
         let name = pair.cert.first().and_then(|der| Some(Certificate::read(der).ok()?.common_name));
         let Some(name) = name.as_ref().filter(|name| name.trim_end_matches(OLD_SUFFIX) == common_name) else {
-            let words = "this CA was not created by Cairn for this kind of certificate. Choose another \
+            let message = "this CA was not created by Cairn for this kind of certificate. Choose another \
                          directory, or issue the certificate with the tool that created the CA";
-            return Err(Error::content(&files[0], words));
+            return Err(Error::content(&files[0], message));
         };
         params.distinguished_name = named(DnType::CommonName, name);
         let pem = fs::read_to_string(&files[1]).map_err(|error| Error::file(&files[1], error))?;
@@ -174,13 +172,13 @@ fn named(kind: DnType, name: &str) -> DistinguishedName {
     whole
 }
 
-fn last(params: &mut CertificateParams, length: Duration) {
+fn set_validity(params: &mut CertificateParams, length: Duration) {
     let now = OffsetDateTime::from(SystemTime::now());
     params.not_before = now - CLOCK_LAG;
     params.not_after = now + length;
 }
 
-/// Writes a new file. What it replaces keeps no reader of the old one from reading it.
+/// Writes a new file with this mode. With `replace`, the old file is unlinked instead of overwritten, so a process that has it open can still read it.
 fn write(path: &Path, pem: &str, mode: u32, replace: bool) -> Result<(), Error> {
     let written = || {
         if replace && path.exists() {
@@ -201,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_made_once_and_keys_are_for_their_owner() {
+    fn files_are_created_once_and_keys_are_private() {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path().join("certs");
         let signer = Signer { ca_dir: &dir, days: 1 };
@@ -232,7 +230,7 @@ mod tests {
         assert_eq!(fs::read(dir.join("ann.key")).unwrap(), before);
         signer.issue(&dir, "ann", Holder::Client("ann"), true, |_| Ok(())).unwrap();
         assert_ne!(fs::read(dir.join("ann.key")).unwrap(), before);
-        // A stranger's authority is left alone.
+        // A CA that Cairn has not created is left alone.
         fs::copy(dir.join("ann.crt"), dir.join("ca.crt")).unwrap();
         fs::copy(dir.join("ann.key"), dir.join("ca.key")).unwrap();
         assert!(signer.issue(&dir, "bob", Holder::Client("bob"), false, |_| Ok(())).is_err());

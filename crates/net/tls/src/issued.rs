@@ -1,4 +1,4 @@
-//! What a record of certificates and revocations reads from files.
+//! A public view of certificates and serial numbers, with which `cairn cert` keeps its record of what it has issued and revoked.
 
 use std::fmt;
 use std::path::Path;
@@ -11,15 +11,15 @@ use crate::{Error, material};
 pub struct Serial(pub(crate) Vec<u8>);
 
 impl Serial {
-    /// Parses the text of one.
+    /// Parses a serial number in hexadecimal.
     pub fn parse(text: &str) -> Option<Serial> {
         base16ct::mixed::decode_vec(text).ok().map(Serial)
     }
 
-    /// The entries of a revocation list.
+    /// The serial numbers in the revocation list at this path.
     ///
     /// # Errors
-    /// The file cannot be read, or is no such list.
+    /// The file cannot be read, or is not a revocation list.
     pub fn revoked_by(list: &Path) -> Result<Vec<Serial>, Error> {
         Ok(material::Revoked::read(list)?.0.into_iter().map(Serial).collect())
     }
@@ -31,7 +31,7 @@ impl fmt::Display for Serial {
     }
 }
 
-/// A certificate.
+/// A certificate that was issued, or read from a file.
 #[derive(Debug)]
 pub struct Issued(pub(crate) Certificate);
 
@@ -62,7 +62,7 @@ impl Issued {
         self.0.not_after
     }
 
-    /// Whether `ca` has signed it, and it is not that CA's own certificate.
+    /// Whether `ca` has signed this certificate, and this is not that CA's own certificate.
     pub fn is_below(&self, ca: &Issued) -> bool {
         self.0.key != ca.0.key && self.0.is_signed_by(&ca.0).is_ok()
     }

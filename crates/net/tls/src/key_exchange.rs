@@ -14,11 +14,10 @@ const X25519_BYTES: usize = 32;
 
 const INVALID: Error = Error::PeerMisbehaved(PeerMisbehaved::InvalidKeyShare);
 
-/// In Go's order of preference.
+/// The supported key exchange groups, in Go's order of preference.
 pub(crate) static GROUPS: [&dyn SupportedKxGroup; 4] = [&X25519MlKem768, X25519, SECP256R1, SECP384R1];
 
-/// The post-quantum exchange, and the curve that a client prefers. Of several curves rustls would choose P-384, which is
-/// slower and costs most clients another round trip.
+/// The groups that the server enables for a client that has `offered` these: the post-quantum hybrid, and the one curve that the client prefers. Given several curves, rustls would choose P-384, which is slower and costs most clients another round trip.
 pub(crate) fn for_client(offered: &[NamedGroup]) -> Vec<&'static dyn SupportedKxGroup> {
     let [hybrid, curves @ ..] = GROUPS;
     let preferred = offered.iter().find_map(|name| curves.into_iter().find(|curve| curve.name() == *name));
@@ -43,7 +42,7 @@ impl SupportedKxGroup for X25519MlKem768 {
         let (key, classical) = share.split_last_chunk::<X25519_BYTES>().ok_or(INVALID)?;
         let key = EncapsulationKey::new_from_slice(key).map_err(|_| INVALID)?;
         let classical = X25519.start_and_complete(classical)?;
-        // The crate's other method needs a generator that cannot fail. This is the same with a checked source.
+        // `ml-kem`'s randomized method needs a generator that cannot fail. Passing it checked random bytes is equivalent.
         let mut message = B32::default();
         random(&mut message)?;
         let (ciphertext, secret) = key.encapsulate_deterministic(&message);

@@ -1,6 +1,8 @@
-//! Listening sockets.
+//! Listening TCP and Unix sockets.
+//!
+//! A [`Listener`] is bound, but belongs to no runtime. [`Listener::listen`] turns it into a [`Listening`], which accepts [`Incoming`] connections.
 
-mod lobby;
+mod not_ready_handler;
 
 use std::fs;
 use std::io;
@@ -14,13 +16,13 @@ use clock::Backoff;
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 
-pub use self::lobby::INQUIRY;
-use self::lobby::Lobby;
+pub use self::not_ready_handler::INQUIRY;
+use self::not_ready_handler::NotReadyHandler;
 use crate::connection_limit::Permit;
 use crate::{Acceptor, ConnectionLimit, Gate, Socket};
 
 /// The idle time before TCP's first keep-alive probe, and the time between two probes (etcd's figures). So a connection to a
-/// machine that has vanished ends after some minutes.
+/// machine that has vanished is closed after some minutes.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
 /// The delays after a failed accept, as in Go.
@@ -32,7 +34,7 @@ pub struct Listener {
     acceptor: Acceptor,
     limit: Option<ConnectionLimit>,
     gate: Option<Gate>,
-    lobby: Option<Lobby>,
+    not_ready_handler: Option<NotReadyHandler>,
 }
 
 enum Bound {
@@ -45,7 +47,7 @@ struct SocketFile(PathBuf);
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        // If that fails, the next listener at this path removes the file.
+        // If the removal fails, the next listener at this path removes the file.
         let _ = fs::remove_file(&self.0);
     }
 }
@@ -59,7 +61,7 @@ impl From<TcpListener> for Listener {
 impl Listener {
     /// Listens on a bound socket.
     pub fn tcp(listener: TcpListener, acceptor: Acceptor) -> Listener {
-        Listener { bound: Bound::Tcp(listener), acceptor, limit: None, gate: None, lobby: None }
+        Listener { bound: Bound::Tcp(listener), acceptor, limit: None, gate: None, not_ready_handler: None }
     }
 
     /// Listens at a path. A file that a crashed process has left there is removed, and the new one when this is dropped. The
@@ -80,7 +82,7 @@ impl Listener {
             acceptor,
             limit: None,
             gate: None,
-            lobby: None,
+            not_ready_handler: None,
         })
     }
 
@@ -96,11 +98,11 @@ impl Listener {
         Listener { gate: Some(gate), ..self }
     }
 
-    /// Responds to an [`INQUIRY`] and to probes with `reason` until this listens. The connections of clients wait.
+    /// Until [`Listener::listen`] is called, responds to probes, and to Cairn's [`INQUIRY`] for why the process does not serve, with `reason`. The connections of other clients wait.
     ///
     /// # Errors
     /// There are too many open files or threads.
-    pub fn with_lobby(self, reason: fn() -> String) -> io::Result<Listener> {
+    pub fn with_not_ready_handler(self, reason: fn() -> String) -> io::Result<Listener> {
         let bound = match &self.bound {
             Bound::Tcp(listener) => Bound::Tcp(listener.try_clone()?),
             Bound::Unix(listener, _) => Bound::Unix(listener.try_clone()?, None),
@@ -110,12 +112,12 @@ impl Listener {
             acceptor: self.acceptor.clone(),
             limit: self.limit.clone(),
             gate: None,
-            lobby: None,
+            not_ready_handler: None,
         };
-        Ok(Listener { lobby: Some(Lobby::open(second, reason)?), ..self })
+        Ok(Listener { not_ready_handler: Some(NotReadyHandler::open(second, reason)?), ..self })
     }
 
-    /// A second handle of the socket, to answer there until this one listens. None for a Unix socket.
+    /// A second handle of the socket, with which another server can use the port until this listener starts. `None` for a Unix socket.
     ///
     /// # Errors
     /// There are too many open files.
@@ -126,7 +128,7 @@ impl Listener {
         }
     }
 
-    /// Its network address, if it has one.
+    /// The local address; `None` for a Unix socket.
     pub fn address(&self) -> Option<SocketAddr> {
         match &self.bound {
             Bound::Tcp(listener) => listener.local_addr().ok(),
@@ -139,15 +141,15 @@ impl Listener {
     /// # Errors
     /// The runtime cannot register it.
     pub fn listen(self) -> io::Result<Listening> {
-        let early = Mutex::new(self.lobby.map(|mut lobby| lobby.close()).unwrap_or_default());
+        let early = Mutex::new(self.not_ready_handler.map(|mut not_ready_handler| not_ready_handler.close()).unwrap_or_default());
         let bound = match self.bound {
             Bound::Tcp(listener) => {
                 listener.set_nonblocking(true)?;
-                On::Tcp(tokio::net::TcpListener::from_std(listener)?)
+                AsyncBound::Tcp(tokio::net::TcpListener::from_std(listener)?)
             }
             Bound::Unix(listener, file) => {
                 listener.set_nonblocking(true)?;
-                On::Unix(tokio::net::UnixListener::from_std(listener)?, file)
+                AsyncBound::Unix(tokio::net::UnixListener::from_std(listener)?, file)
             }
         };
         Ok(Listening { bound, acceptor: self.acceptor, limit: self.limit, gate: self.gate, early })
@@ -156,15 +158,15 @@ impl Listener {
 
 /// A [`Listener`] on a runtime.
 pub struct Listening {
-    bound: On,
+    bound: AsyncBound,
     acceptor: Acceptor,
     limit: Option<ConnectionLimit>,
     gate: Option<Gate>,
-    /// The connections that have waited in the lobby.
+    /// The connections that were accepted before the process was ready, and still wait.
     early: Mutex<Vec<Incoming>>,
 }
 
-enum On {
+enum AsyncBound {
     Tcp(tokio::net::TcpListener),
     Unix(
         tokio::net::UnixListener,
@@ -173,7 +175,7 @@ enum On {
 }
 
 impl Listening {
-    /// Accepts connections until `stopping`. All ports do it here.
+    /// Accepts connections until `stopping` completes, and passes each to `take`. Failures are logged and retried with backoff.
     pub async fn accept_each(self, stopping: impl Future<Output = ()>, mut take: impl FnMut(Incoming)) {
         let mut stopping = std::pin::pin!(stopping);
         let mut backoff = ACCEPT_BACKOFF;
@@ -209,11 +211,11 @@ impl Listening {
             None => Permit::default(),
         };
         let stream = match &self.bound {
-            On::Tcp(listener) => {
+            AsyncBound::Tcp(listener) => {
                 let (stream, remote) = listener.accept().await?;
                 StdStream::Tcp(stream.into_std()?, remote)
             }
-            On::Unix(listener, _) => StdStream::Unix(listener.accept().await?.0.into_std()?),
+            AsyncBound::Unix(listener, _) => StdStream::Unix(listener.accept().await?.0.into_std()?),
         };
         Ok(Incoming { stream, acceptor: self.acceptor.clone(), permit, gate: self.gate.clone() })
     }
@@ -233,12 +235,12 @@ enum StdStream {
 }
 
 impl Incoming {
-    /// Whether it comes over loopback or a Unix socket.
+    /// Whether the connection comes over loopback or a Unix socket.
     pub fn is_local(&self) -> bool {
         !matches!(&self.stream, StdStream::Tcp(_, remote) if !remote.ip().to_canonical().is_loopback())
     }
 
-    /// Makes writes wait while so many bytes are not sent yet, where the system can do that.
+    /// Makes writes wait while `bytes` bytes are still unsent, where the system can do that.
     pub fn limit_unsent(&self, bytes: u32) {
         #[cfg(target_os = "linux")]
         if let StdStream::Tcp(stream, _) = &self.stream {
@@ -247,16 +249,16 @@ impl Incoming {
         let _ = bytes;
     }
 
-    /// Moves the connection to the current runtime. The acceptor is to do its handshake.
+    /// Moves the connection to the current runtime. Also returns the acceptor for its handshake.
     ///
     /// # Errors
     /// The runtime cannot register it.
     pub fn into_tokio(self) -> io::Result<(Socket, Acceptor)> {
         let socket = match self.stream {
             StdStream::Tcp(stream, remote) => {
-                // Small writes are gathered before, so Nagle's algorithm would only delay them.
+                // Higher layers already gather small writes, so Nagle's algorithm would only delay them.
                 let _ = stream.set_nodelay(true);
-                // If that fails, the system's defaults apply.
+                // If setting the keep-alive fails, the system's defaults apply.
                 let alive = TcpKeepalive::new().with_time(KEEP_ALIVE).with_interval(KEEP_ALIVE);
                 let _ = SockRef::from(&stream).set_tcp_keepalive(&alive);
                 Socket::Tcp(tokio::net::TcpStream::from_std(stream)?, Some(remote), self.permit)

@@ -1,4 +1,4 @@
-//! Certificates, keys, authorities and revocation lists in files.
+//! Reads certificates, keys, trusted CAs and revocation lists from files.
 
 use std::collections::HashSet;
 use std::fs;
@@ -15,7 +15,7 @@ use crate::certificate::Certificate;
 use crate::key::Key;
 use crate::trust::Trust;
 
-/// Files with the system's trusted authorities, of which the first that exists is used (Go's list for Linux).
+/// Files with the system's trusted CAs, of which the first that exists is used (Go's list for Linux).
 const SYSTEM_ROOTS: [&str; 6] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -25,7 +25,7 @@ const SYSTEM_ROOTS: [&str; 6] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// Folders with a file for each authority (Go's list for Linux).
+/// Folders with a file for each CA (Go's list for Linux).
 const SYSTEM_FOLDERS: [&str; 2] = ["/etc/ssl/certs", "/etc/pki/tls/certs"];
 
 fn read(path: &Path) -> Result<Vec<u8>, Error> {
@@ -54,7 +54,7 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<Result<Certificate, String
     Err(Error::content(
         path,
         match blocks.first() {
-            // Go's words.
+            // Go's message.
             Some(block) if is_key(block) => {
                 "tls: failed to find certificate PEM data in certificate input, but did \
                                          find a private key; PEM inputs may have been switched"
@@ -80,12 +80,11 @@ pub fn common_names(file: &Path) -> Result<Vec<String>, Error> {
     Ok(names.filter(|name| !name.is_empty()).collect())
 }
 
-/// A certificate with its chain and its key, and why signing with that key is unsafe. If the files have several, the first key
-/// that fits a certificate decides.
+/// Loads a certificate with its chain and its key. Also returns the reason if signing with that key is unsafe. If the files have several keys or certificates, the first key that matches a certificate is used, and that certificate moves to the front of the chain.
 pub(crate) fn pair(cert: &Path, key: &Path) -> Result<(Arc<CertifiedKey>, Option<String>), Error> {
     let mut chain = Vec::new();
     for (place, certificate) in certificates(cert)?.into_iter().enumerate() {
-        // Most clients reject an incomplete chain.
+        // An unreadable certificate is an error and is not skipped, because most clients reject an incomplete chain.
         let unreadable = |why| {
             Error::content(cert, format!("certificate {} in the file cannot be parsed: {why}", place + 1))
         };
@@ -115,8 +114,8 @@ pub(crate) fn pair(cert: &Path, key: &Path) -> Result<(Arc<CertifiedKey>, Option
     Err(Error::content(key, failure.unwrap_or_default()))
 }
 
-/// The authorities of a file, or those of the system. Unreadable ones are skipped.
-pub(crate) fn authorities(file: Option<&Path>) -> Result<Trust, Error> {
+/// The CAs of a file, or those of the system. Unreadable ones are skipped.
+pub(crate) fn trusted_cas(file: Option<&Path>) -> Result<Trust, Error> {
     let Some(file) = file else { return Ok(Trust::new(system_roots())) };
     let mut roots = Vec::new();
     let mut failure = None;
@@ -137,7 +136,7 @@ pub(crate) fn authorities(file: Option<&Path>) -> Result<Trust, Error> {
     }
 }
 
-/// The authorities of the first file and of all folders, as for Go's programs.
+/// The system's CAs, found as Go finds them: those of the first bundle file that has any, and those of all folders.
 fn system_roots() -> Vec<Certificate> {
     let named = std::env::var_os("SSL_CERT_FILE");
     let files = named.iter().map(Path::new).chain(SYSTEM_ROOTS.map(Path::new));
@@ -151,10 +150,10 @@ fn system_roots() -> Vec<Certificate> {
     roots
 }
 
-/// Adds the authorities of all files in a folder that are not known yet. Most folders also have all of them in one file.
+/// Adds the CAs of all files in a folder, without duplicates. Most folders have each CA twice: in its own file, and in a bundle.
 fn add_folder(roots: &mut Vec<Certificate>, folder: &Path) {
     let mut known: HashSet<Vec<u8>> = roots.iter().map(|root| root.der.to_vec()).collect();
-    // Links within the folder give its files further names.
+    // Skip symbolic links within the folder, which are only further names for its files.
     let is_other_name = |path: &Path| fs::read_link(path).is_ok_and(|to| to.components().count() == 1);
     let files = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     for file in files.filter(|path| !is_other_name(path)).filter_map(|path| fs::read(path).ok()) {
@@ -189,7 +188,7 @@ impl Revoked {
         }
         let mut revoked = HashSet::new();
         for list in lists {
-            // A file may have the lists of several authorities.
+            // A file may have the lists of several CAs.
             for one in der::values(&list).filter(|all| !all.is_empty())? {
                 revoked.extend(serials(one)?);
             }
@@ -197,7 +196,7 @@ impl Revoked {
         Some(Revoked(revoked))
     }
 
-    /// Whether a serial number without leading zeros is among them.
+    /// Whether a serial number without leading zeros is revoked.
     pub(crate) fn has(&self, serial: &[u8]) -> bool {
         self.0.contains(serial)
     }
@@ -209,7 +208,7 @@ fn serials(list: Value<'_>) -> Option<Vec<Vec<u8>>> {
     let values = der::inside(list.contents).filter(|_| list.tag == SEQUENCE)?;
     let [(SEQUENCE, signed), (SEQUENCE, _), (BITS, _)] = values.as_slice() else { return None };
     let signed = der::inside(signed)?;
-    // The number of version 1 is left out.
+    // The version field is absent in version 1.
     let signed = signed.strip_prefix(&[(INTEGER, &[1][..])]).unwrap_or(&signed);
     let [(SEQUENCE, _), (SEQUENCE, _), (this, _), rest @ ..] = signed else { return None };
     let rest = if rest.first().is_some_and(|(tag, _)| TIMES.contains(tag)) { &rest[1..] } else { rest };

@@ -1,4 +1,4 @@
-//! The names in a certificate, and the constraints of an authority on the names that it signs.
+//! The subject alternative names of a certificate, and the name constraints with which a CA restricts the certificates below it.
 
 use std::net::IpAddr;
 
@@ -54,8 +54,7 @@ impl Names {
             && self.uris.is_empty()
     }
 
-    /// Whether a host is among them: a name, or an address with or without brackets. As in Go, the common name does not
-    /// count.
+    /// Whether the certificate is valid for `host`: a name, or an address with or without brackets. As in Go, the common name does not count.
     pub(crate) fn contain(&self, host: &str) -> bool {
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         if let Ok(address) = bare.parse::<IpAddr>() {
@@ -77,7 +76,7 @@ fn is_match(pattern: &str, host: &str) -> bool {
     }
 }
 
-/// The names that an authority may sign.
+/// The names that a CA may sign.
 #[derive(Debug, Default)]
 pub(crate) struct Constraints {
     permitted: Vec<Subtree>,
@@ -132,7 +131,7 @@ impl Constraints {
     /// Checks all names of a certificate.
     ///
     /// # Errors
-    /// Names the first that is not allowed.
+    /// A name is not allowed. The message has the first such name.
     pub(crate) fn check(&self, names: &Names) -> Result<(), String> {
         let hosts = names.hosts.iter().map(|name| Name::Host(name));
         let mailboxes = names.mailboxes.iter().map(|name| Name::Mailbox(name));
@@ -161,11 +160,11 @@ enum Name<'a> {
 }
 
 impl Name<'_> {
-    /// Whether it is in a subtree; none if the subtree has another kind of names.
+    /// Whether the name is in a subtree; `None` if the subtree is for another kind of name. `is_excluding` marks an excluded subtree, in which an invalid or possibly matching name counts as included.
     fn is_in(&self, tree: &Subtree, is_excluding: bool) -> Option<bool> {
         match (self, tree) {
             (Name::Host(name), Subtree::Host(tree)) => {
-                // `*.a.b` also stands for `x.a.b`, which may be excluded.
+                // The wildcard `*.a.b` also covers `x.a.b`, so it is excluded if that name is.
                 let stands_for_one = || {
                     let (Some(ending), Some((_, rest))) = (name.strip_prefix("*."), tree.split_once('.'))
                     else {

@@ -1,6 +1,6 @@
 //! Caches what was read from files until one of them changes.
 //!
-//! A file system can hang, so each value has a thread that checks its files. While that is stuck, the last value stays in use.
+//! A file system can hang, so each cached value has a thread that checks its files. While that thread is stuck, the last value stays in use.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use crate::Error;
 
-/// For how long after its start a check of the files is awaited.
+/// How long callers wait for a check of the files, counted from its start. After that, the file system counts as hanging.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What identifies a version of a file: its inode, its length, and the times of the last change of its contents and of its
@@ -22,7 +22,7 @@ type Stamp = (u64, u64, (i64, i64), (i64, i64));
 
 type Read<T> = Box<dyn Fn() -> Result<T, Error> + Send + Sync>;
 
-/// Requests for a check. Each is dropped after a check that began later.
+/// The channel that requests a check from the thread. The thread drops each request's sender after a check that began later, which wakes the requester.
 type Requests = mpsc::Sender<oneshot::Sender<()>>;
 
 /// A value that is made from files.
@@ -53,7 +53,7 @@ impl<T> State<T> {
 }
 
 impl<T: Send + Sync + 'static> Reloading<T> {
-    /// Reads `files` with `read` at the first check.
+    /// Creates a value that `read` builds from `files` at the first check.
     pub(crate) fn new(
         files: Vec<PathBuf>,
         read: impl Fn() -> Result<T, Error> + Send + Sync + 'static,
@@ -64,7 +64,7 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         Arc::new(Reloading { files, read: Box::new(read), state: Mutex::new(state) })
     }
 
-    /// Reads the files at once, so that there is a value even if they are broken before the first check.
+    /// Reads the files now, on the calling thread, so that there is a value even if they become invalid before the first check.
     pub(crate) fn loaded(self: Arc<Self>) -> Result<Arc<Self>, Error> {
         let (stamps, good) = (self.stamps(), (self.read)()?);
         self.state.lock().stamps = Some(stamps);
@@ -72,7 +72,7 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         Ok(self)
     }
 
-    /// Begins to read the files. A first read that hangs then delays [`Self::reload`] no longer than any other.
+    /// Begins to read the files in the background. [`Self::reload`] then waits for this first read only up to [`CHECK_TIMEOUT`], and not indefinitely.
     pub(crate) fn loading(self: Arc<Self>) -> Arc<Self> {
         self.state.lock().stamps = Some(Vec::new());
         self.request_check();
@@ -98,7 +98,7 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         }
     }
 
-    /// The last value that could be read: some of the files may be renewed and others not yet.
+    /// The last value that could be read, even if the last check has failed. During a renewal, some files may be new and others not yet.
     ///
     /// # Errors
     /// The files could never be read.
@@ -107,14 +107,14 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         good.map_or_else(|| self.now(), Ok)
     }
 
-    /// Waits until the value is that of the files as they are now, unless they hang.
+    /// Waits until the value reflects the current files, unless the file system hangs.
     pub(crate) async fn reload(self: &Arc<Self>) {
         if let Some((limit, checked)) = self.request_check() {
             let _ = tokio::time::timeout(limit, checked).await;
         }
     }
 
-    /// Has the files checked, unless they hang. Returns for how long to wait, and for what.
+    /// Requests a check of the files. Returns how long to wait, and a receiver that completes after the check. `None` if there is nothing to wait for: the file system hangs, or the check has run on this thread.
     pub(crate) fn request_check(self: &Arc<Self>) -> Option<(Duration, oneshot::Receiver<()>)> {
         let (request, checked) = oneshot::channel();
         let limit = {
@@ -125,13 +125,13 @@ impl<T: Send + Sync + 'static> Reloading<T> {
             state.thread.is_some().then_some(limit)
         };
         if limit.is_none() {
-            // The system refuses further threads.
+            // No thread could be started, so check on the calling thread.
             self.check();
         }
         Some((limit?, checked))
     }
 
-    /// The thread ends when the value is dropped.
+    /// Starts the thread that checks the files. It exits when this value is dropped.
     fn start_thread(self: &Arc<Self>) -> Option<Requests> {
         let (this, (sender, requests)) = (Arc::downgrade(self), mpsc::channel());
         let serve = move || {
@@ -151,10 +151,10 @@ impl<T: Send + Sync + 'static> Reloading<T> {
     fn check(&self) {
         let mut state = self.state.lock();
         (state.checked, state.is_checking) = (Instant::now(), true);
-        // Taken before reading, so that the next check notices a change during reading.
+        // The stamps are taken before reading, so that the next check notices a change during the read.
         let stamps = Some(MutexGuard::unlocked(&mut state, || self.stamps()));
         let is_same = state.stamps == stamps;
-        // An error of the system, such as too many open files, can end without a change.
+        // Retry an I/O error even if the files are unchanged, since its cause, such as too many open files, can be temporary.
         if !is_same || matches!(state.failure.as_deref(), Some(Error::File { .. })) {
             match MutexGuard::unlocked(&mut state, &self.read) {
                 Ok(value) => {

@@ -1,4 +1,4 @@
-//! Ends open connections whose certificate is revoked.
+//! Closes open connections whose certificate is revoked.
 //!
 //! Each list has a thread that compares it with its connections. A revoked [`crate::Stream`] fails every read and write, whichever
 //! side has opened it and whichever task owns it by now.
@@ -19,23 +19,23 @@ use crate::reload::Reloading;
 use crate::trust::Refusal;
 use crate::{Error, Settings, Socket};
 
-/// One round requests a check of the file, and the next one acts on it.
+/// The interval of a list's thread. Each round requests a check of the file, and the next round acts on the result.
 const ROUND: Duration = Duration::from_secs(1);
 
-/// A revocation list, and the open connections that it can end.
-pub(crate) struct List {
+/// A revocation list, and the open connections that are checked against it.
+pub(crate) struct RevocationList {
     pub(crate) file: Arc<Reloading<Revoked>>,
     open: Mutex<Vec<Weak<Revocation>>>,
 }
 
-impl List {
-    /// The list of `settings`. As in etcd, it counts only where certificates are required.
-    pub(crate) fn of(settings: &Settings) -> Result<Option<Arc<List>>, Error> {
-        let Some(path) = settings.crl_file.clone().filter(|_| settings.asks_clients()) else {
+impl RevocationList {
+    /// The revocation list of `settings`, with its thread started. As in etcd, a list applies only where client certificates are required.
+    pub(crate) fn of(settings: &Settings) -> Result<Option<Arc<RevocationList>>, Error> {
+        let Some(path) = settings.crl_file.clone().filter(|_| settings.requires_client_cert()) else {
             return Ok(None);
         };
         let file = Reloading::new(vec![path.clone()], move || Revoked::read(&path)).loading();
-        let list = Arc::new(List { file, open: Mutex::default() });
+        let list = Arc::new(RevocationList { file, open: Mutex::default() });
         let weak = Arc::downgrade(&list);
         let rounds = move || {
             while weak.upgrade().map(|list| list.enforce()).is_some() {
@@ -51,19 +51,19 @@ impl List {
     /// Watches the certificates of the other side until the result is dropped.
     pub(crate) fn watch(&self, stream: &TlsStream<Socket>) -> Arc<Revocation> {
         let (socket, session) = stream.get_ref();
-        let shown = session.peer_certificates().unwrap_or_default();
-        let serials = shown.iter().filter_map(|der| Some(Certificate::read(der).ok()?.serial)).collect();
+        let presented = session.peer_certificates().unwrap_or_default();
+        let serials = presented.iter().filter_map(|der| Some(Certificate::read(der).ok()?.serial)).collect();
         let connection = Arc::new(Revocation { serials, remote: socket.remote(), ..Revocation::default() });
         self.open.lock().push(Arc::downgrade(&connection));
         connection
     }
 
-    /// While the file is unreadable or hangs, the last good list counts.
+    /// Closes the connections with a revoked certificate. While the file is unreadable or hangs, the last good list applies.
     fn enforce(&self) {
         self.file.request_check();
         let Ok(revoked) = self.file.now_or_before() else { return };
         let mut open = std::mem::take(&mut *self.open.lock());
-        open.retain(|connection| connection.upgrade().is_some_and(|one| !one.end_if_in(&revoked)));
+        open.retain(|connection| connection.upgrade().is_some_and(|one| !one.close_if_revoked(&revoked)));
         self.open.lock().append(&mut open);
     }
 }
@@ -85,7 +85,7 @@ pub struct Revocation {
 }
 
 impl Revocation {
-    /// Fails if it is revoked, and otherwise wakes `task` once it is.
+    /// Fails if the connection's certificate is revoked. Otherwise registers `task` to be woken by a later revocation.
     pub(crate) fn check(&self, half: Half, task: &Waker) -> io::Result<()> {
         self.tasks[half as usize].register(task);
         match self.reason.get() {
@@ -94,7 +94,8 @@ impl Revocation {
         }
     }
 
-    fn end_if_in(&self, revoked: &Revoked) -> bool {
+    /// If a certificate of this connection is in `revoked`, makes its reads and writes fail, and returns true.
+    fn close_if_revoked(&self, revoked: &Revoked) -> bool {
         let Some(serial) = self.serials.iter().find(|serial| revoked.has(serial)) else { return false };
         let error = self.reason.get_or_init(|| Refusal::Revoked(serial.clone()).to_string());
         self.tasks.iter().for_each(AtomicWaker::wake);

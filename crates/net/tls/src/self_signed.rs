@@ -1,4 +1,4 @@
-//! `--auto-tls`: creates a self-signed certificate, for encryption without an authority.
+//! `--auto-tls`: creates a self-signed certificate, for encryption without a CA.
 
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::Write as _;
@@ -20,24 +20,24 @@ const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Settings with a certificate and a key in `dir`. If they do not exist, they are created for `hosts` and valid for `years`.
 ///
 /// # Errors
-/// They cannot be created.
+/// The files cannot be created.
 pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Settings, Error> {
     if years == 0 {
-        // etcd's words.
+        // etcd's message.
         return Err(Error::Settings(
             "selfSignedCertValidity is invalid,it should be greater than 0".to_owned(),
         ));
     }
     let (cert, key) = (dir.join("cert.pem"), dir.join("key.pem"));
     if !(cert.exists() && key.exists()) {
-        // It holds a key.
+        // The directory is private, because it holds a key.
         let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
         created.map_err(|error| Error::file(dir, error))?;
         let made = |error: rcgen::Error| {
             Error::content(dir, format!("cannot generate a self-signed certificate: {error}"))
         };
         let secret = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).map_err(made)?;
-        let params = params(hosts, years).map_err(|words| Error::content(dir, words))?;
+        let params = params(hosts, years).map_err(|message| Error::content(dir, message))?;
         tracing::warn!(
             "certificate-validity-bound-not-after" = %params.not_after,
             "automatically generate certificates"

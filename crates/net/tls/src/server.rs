@@ -22,12 +22,12 @@ use crate::address::{self, System};
 use crate::certificate::Certificate;
 use crate::material::{self, Revoked};
 use crate::reload::Reloading;
-use crate::revocation::List;
+use crate::revocation::RevocationList;
 use crate::tickets::Tickets;
-use crate::verify::{Clients, Rules, Why};
+use crate::verify::{ClientVerifier, Rules, RefusalSlot};
 use crate::{CertificateFiles, Client, Error, Expiry, Settings, Socket, Stream, key_exchange};
 
-/// How long a handshake may take (etcd's figure).
+/// The time limit of a handshake (etcd's figure).
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
 /// How long a client may be silent while it reads the last message (the figure of Go's gRPC).
@@ -42,19 +42,19 @@ pub(crate) const HANDSHAKE_RECORD: u8 = 22;
 #[derive(Clone)]
 pub struct Server(Arc<Inner>, Option<Early>);
 
-/// How a clone for one connection differs, which has arrived before the process serves.
+/// The override in a [`Server`] clone for one connection that has arrived before the process serves.
 #[derive(Clone)]
 enum Early {
-    /// It offers only HTTP/1.1.
+    /// The handshake offers only HTTP/1.1.
     Http1,
     /// The handshake is done, and this is its result.
     Established(Arc<parking_lot::Mutex<Option<Stream>>>),
 }
 
 struct Inner {
-    ready: Arc<Reloading<Ready>>,
-    revoked: Option<Arc<List>>,
-    /// A start requires the pair of `--client-cert-file`, although a server does not present it.
+    credentials: Arc<Reloading<Credentials>>,
+    revoked: Option<Arc<RevocationList>>,
+    /// The pair of `--client-cert-file`. A server does not present it, but a restart needs it, so its errors are reported too.
     client_pair: Option<Arc<Reloading<()>>>,
     check_addresses: bool,
 }
@@ -75,14 +75,14 @@ pub struct Rejection {
 }
 
 impl Rejection {
-    /// Logs it, with `words` of the port.
-    pub fn log(&self, words: &str) {
+    /// Logs the rejection, with `message` as the message.
+    pub fn log(&self, message: &str) {
         let remote = self.remote.map_or_else(|| "@".to_owned(), |remote| remote.to_string());
         // Load balancers and Kubernetes probe a port every few seconds without sending anything.
         if self.why.to_ascii_lowercase().ends_with("eof") {
-            tracing::debug!("remote-addr" = remote, error = self.why, "{words}");
+            tracing::debug!("remote-addr" = remote, error = self.why, "{message}");
         } else {
-            tracing::warn!("remote-addr" = remote, error = self.why, "{words}");
+            tracing::warn!("remote-addr" = remote, error = self.why, "{message}");
         }
     }
 }
@@ -91,7 +91,7 @@ impl Server {
     /// A server with these protocols (ALPN), the preferred one first. Its files are read at once.
     ///
     /// # Errors
-    /// The settings are invalid, or a file is.
+    /// The settings or one of the files are invalid.
     pub fn new(settings: Settings, protocols: &[&str]) -> Result<Server, Error> {
         settings.check()?;
         let weak = settings.ciphers.weak();
@@ -105,7 +105,7 @@ impl Server {
         let client_pair =
             settings.client_cert_file.clone().zip(settings.client_key_file.clone()).map(load).transpose()?;
         let protocols: Vec<Vec<u8>> = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
-        let revoked = List::of(&settings)?;
+        let revoked = RevocationList::of(&settings)?;
         let check_addresses = settings.check_addresses;
         let files: Vec<PathBuf> = [&settings.cert_file, &settings.key_file, &settings.trusted_ca_file]
             .into_iter()
@@ -113,34 +113,34 @@ impl Server {
             .cloned()
             .collect();
         let list = revoked.as_ref().map(|list| Arc::clone(&list.file));
-        let ready =
-            Reloading::new(files, move || Ready::new(&settings, &protocols, list.clone())).loaded()?;
-        Ok(Server(Arc::new(Inner { ready, revoked, client_pair, check_addresses }), None))
+        let credentials =
+            Reloading::new(files, move || Credentials::new(&settings, &protocols, list.clone())).loaded()?;
+        Ok(Server(Arc::new(Inner { credentials, revoked, client_pair, check_addresses }), None))
     }
 
     /// Loads the files that have changed, as each handshake does. It waits at most a second for a file system that hangs.
     pub async fn reload(&self) {
-        let Inner { ready, revoked, client_pair, .. } = &*self.0;
+        let Inner { credentials, revoked, client_pair, .. } = &*self.0;
         let list = OptionFuture::from(revoked.as_ref().map(|list| list.file.reload()));
         let pair = OptionFuture::from(client_pair.as_ref().map(Reloading::reload));
-        tokio::join!(ready.reload(), list, pair);
+        tokio::join!(credentials.reload(), list, pair);
     }
 
-    /// Why signing with the key in use is unsafe.
+    /// If signing with the key in use is unsafe, the reason.
     pub fn weakness(&self) -> Option<String> {
-        self.0.ready.now_or_before().ok()?.weakness.clone()
+        self.0.credentials.now_or_before().ok()?.weakness.clone()
     }
 
     /// When the certificates in use expire. `now` is in seconds since 1970.
     pub fn expiries(&self, now: i64) -> Vec<Expiry> {
-        self.0.ready.now_or_before().map(|ready| ready.files.expiries(now)).unwrap_or_default()
+        self.0.credentials.now_or_before().map(|credentials| credentials.files.expiries(now)).unwrap_or_default()
     }
 
     /// Why files could not be loaded by the last [`Server::reload`].
     pub fn failures(&self) -> Vec<String> {
-        let Inner { ready, revoked, client_pair, .. } = &*self.0;
+        let Inner { credentials, revoked, client_pair, .. } = &*self.0;
         let list = revoked.as_ref().and_then(|list| list.file.failure());
-        ready
+        credentials
             .failure()
             .into_iter()
             .chain(client_pair.as_deref().and_then(Reloading::failure))
@@ -153,7 +153,7 @@ impl Server {
         self.0.revoked.as_ref().and_then(|list| list.file.now_or_before().ok()).map_or(0, |list| list.0.len())
     }
 
-    /// Why its revocation list has never been read, so that it has rejected every client.
+    /// If the revocation list has never been readable, the reason. The server has then rejected every client.
     pub async fn unread_list(&self) -> Option<String> {
         let file = &self.0.revoked.as_ref().filter(|list| list.file.now_or_before().is_err())?.file;
         file.reload().await;
@@ -161,28 +161,28 @@ impl Server {
         Some(file.failure().unwrap_or_else(|| error.to_string()))
     }
 
-    /// Whether the certificate of a connection to this peer port proves a peer. None without a certificate.
+    /// Whether the certificate of a connection to this peer port proves that the caller is a peer. `None` without a certificate.
     ///
-    /// If the server `clients` trusts its CA too, it must be valid for servers and name a host, or be on this port's allow list.
+    /// `clients` is the server of the client port. If that trusts the certificate too, the certificate could be a client's. It then proves a peer only if it is valid for servers and names a host, or if this port has an allow list.
     pub fn proves_peer(&self, stream: &Stream, clients: Option<&Server>) -> Option<bool> {
         let Stream::Tls(stream, _) = stream else { return None };
-        self.judge(stream.get_ref().1.peer_certificates()?, clients)
+        self.chain_proves_peer(stream.get_ref().1.peer_certificates()?, clients)
     }
 
-    /// The same for the certificate that `client` would present.
+    /// Like [`Server::proves_peer`], for the certificate that `client` would present.
     pub fn would_prove_peer(&self, client: &Client, clients: Option<&Server>) -> Option<bool> {
-        self.judge(&client.chain(), clients)
+        self.chain_proves_peer(&client.chain(), clients)
     }
 
-    fn judge(&self, chain: &[CertificateDer<'_>], clients: Option<&Server>) -> Option<bool> {
-        let rules = |server: &Server| server.0.ready.now_or_before().ok()?.rules.clone();
+    fn chain_proves_peer(&self, chain: &[CertificateDer<'_>], clients: Option<&Server>) -> Option<bool> {
+        let rules = |server: &Server| server.0.credentials.now_or_before().ok()?.rules.clone();
         Some(rules(self)?.is_for_peers(chain, clients.and_then(rules).as_deref()))
     }
 
     /// Performs the handshake on a connection, and checks the client's certificate.
     ///
     /// # Errors
-    /// The certificate is missing or refused, or the handshake fails or takes too long. The connection is closed.
+    /// The certificate is missing or refused, or the handshake fails or times out. The connection is closed.
     pub async fn accept(&self, socket: Socket) -> Result<Stream, Rejection> {
         let remote = socket.remote();
         timeout(HANDSHAKE, self.handshake(socket, remote))
@@ -191,7 +191,7 @@ impl Server {
             .map_err(|why| Rejection { remote, why })
     }
 
-    /// Boxed, since each crate that awaits an `async fn` compiles it again.
+    /// Boxes the future of [`Server::try_accept`], since each crate that awaits an `async fn` compiles it again.
     #[inline(never)]
     fn handshake(&self, socket: Socket, remote: Option<SocketAddr>) -> BoxFuture<'_, Result<Stream, String>> {
         Box::pin(self.try_accept(socket, remote))
@@ -200,10 +200,10 @@ impl Server {
     async fn try_accept(&self, socket: Socket, remote: Option<SocketAddr>) -> Result<Stream, String> {
         let start = read_hello(socket).await?;
         self.reload().await;
-        let ready = self.0.ready.now_or_before().map_err(|error| error.to_string())?;
-        let why = Why::default();
+        let credentials = self.0.credentials.now_or_before().map_err(|error| error.to_string())?;
+        let why = RefusalSlot::default();
         let offered = start.client_hello().named_groups().unwrap_or_default();
-        let mut config = ready.config(offered, why.clone()).map_err(|error| error.to_string())?;
+        let mut config = credentials.config(offered, why.clone()).map_err(|error| error.to_string())?;
         if let Some(Early::Http1) = self.1 {
             config.alpn_protocols = vec![b"http/1.1".into()];
         }
@@ -215,9 +215,9 @@ impl Server {
                 return Err(why.of(&error));
             }
         };
-        let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        if let (true, Some(remote), Some(shown)) = (self.0.check_addresses, remote, shown.first()) {
-            let names = Certificate::read(shown)?.names;
+        let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        if let (true, Some(remote), Some(presented)) = (self.0.check_addresses, remote, presented.first()) {
+            let names = Certificate::read(presented)?.names;
             if let Err(why) = address::check(&names, remote.ip(), &System).await {
                 close(stream).await;
                 return Err(why);
@@ -231,13 +231,13 @@ impl Server {
 async fn read_hello(socket: Socket) -> Result<StartHandshake<Socket>, String> {
     let mut reading = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), socket);
     let read = (&mut reading).await;
-    // It still has the socket only after an error.
+    // The acceptor still owns the socket only after an error.
     if let Some(socket) = reading.take_io() {
         close(socket).await;
     }
     read.map_err(|error| match error.kind() {
         ErrorKind::UnexpectedEof => "tls handshake eof".to_owned(),
-        _ => Why::default().of(&error),
+        _ => RefusalSlot::default().of(&error),
     })
 }
 
@@ -253,31 +253,31 @@ pub async fn close(mut connection: impl AsyncRead + AsyncWrite + Unpin) {
 }
 
 /// The contents of a server's files.
-struct Ready {
+struct Credentials {
     files: CertificateFiles,
     weakness: Option<String>,
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
     protocols: Vec<Vec<u8>>,
     pair: Arc<SingleCertAndKey>,
-    /// None if clients need no certificate.
+    /// The rules for clients' certificates; `None` if clients need no certificate.
     rules: Option<Arc<Rules>>,
-    /// They change every six hours.
+    /// The keys that encrypt session tickets. They rotate every six hours.
     ticket_keys: Arc<dyn ProducesTickets>,
 }
 
-impl Ready {
+impl Credentials {
     fn new(
         settings: &Settings,
         protocols: &[Vec<u8>],
         revoked: Option<Arc<Reloading<Revoked>>>,
-    ) -> Result<Ready, Error> {
+    ) -> Result<Credentials, Error> {
         let (Some(cert), Some(key)) = (&settings.cert_file, &settings.key_file) else {
             return Err(Error::Settings("no TLS certificate and key are configured".to_owned()));
         };
-        let rules = settings.asks_clients().then(|| Rules::new(settings, revoked)).transpose()?;
+        let rules = settings.requires_client_cert().then(|| Rules::new(settings, revoked)).transpose()?;
         let (pair, weakness) = material::pair(cert, key)?;
-        let ready = Ready {
+        let credentials = Credentials {
             files: CertificateFiles::in_use(settings, Some((cert, &*pair)), rules.as_ref()),
             weakness,
             provider: settings.provider(),
@@ -287,17 +287,17 @@ impl Ready {
             rules: rules.map(Arc::new),
             ticket_keys: Ticketer::new().map_err(|error| Error::Settings(error.to_string()))?,
         };
-        ready.config(&[], Why::default()).map_err(|error| Error::Settings(error.to_string()))?;
-        Ok(ready)
+        credentials.config(&[], RefusalSlot::default()).map_err(|error| Error::Settings(error.to_string()))?;
+        Ok(credentials)
     }
 
     /// The configuration of one connection. If its client is refused, the reason is in `why`.
-    fn config(&self, offered: &[NamedGroup], why: Why) -> Result<ServerConfig, rustls::Error> {
+    fn config(&self, offered: &[NamedGroup], why: RefusalSlot) -> Result<ServerConfig, rustls::Error> {
         let kx_groups = key_exchange::for_client(offered);
         let provider = CryptoProvider { kx_groups, ..CryptoProvider::clone(&self.provider) };
         let builder =
             ServerConfig::builder_with_provider(Arc::new(provider)).with_protocol_versions(&self.versions)?;
-        let clients = self.rules.clone().map(|rules| Arc::new(Clients::new(rules, why)));
+        let clients = self.rules.clone().map(|rules| Arc::new(ClientVerifier::new(rules, why)));
         let builder = match clients.clone() {
             Some(clients) => builder.with_client_cert_verifier(clients),
             None => builder.with_no_client_auth(),
@@ -321,12 +321,12 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
-    /// Without TLS.
+    /// An acceptor without TLS.
     pub fn plain() -> Acceptor {
         Acceptor { plain: true, tls: None }
     }
 
-    /// With TLS alone.
+    /// An acceptor that requires TLS.
     pub fn tls(server: Server) -> Acceptor {
         Acceptor { plain: false, tls: Some(server) }
     }
@@ -342,7 +342,7 @@ impl Acceptor {
         matches!(self.tls, Some(Server(_, None)))
     }
 
-    /// The acceptor for another handle of the socket of `stream`. It continues that stream.
+    /// An acceptor that resumes `stream`, whose handshake was done early, instead of doing a new handshake. It must be given another handle of the same socket.
     pub(crate) fn continuing(self, stream: Stream) -> Acceptor {
         match self.tls {
             Some(server) if stream.is_secure() => {
@@ -357,20 +357,19 @@ impl Acceptor {
         self.plain && self.tls.is_none()
     }
 
-    /// Performs the handshake in a task of its own, and passes the connection on. Logs a refusal with `words`.
+    /// Performs the handshake in a task of its own, and passes the connection to `accepted`. Logs a rejection with `message` as the message.
     ///
-    /// There is no limit but that of open connections: when a member has come back, thousands of clients may connect at once,
-    /// and those on a busy machine are silent for seconds.
+    /// Concurrent handshakes are limited only by the limit of open connections. After a member's restart, thousands of clients may connect at once, and those on a busy machine are silent for seconds.
     pub fn accept_apart(
         self,
         socket: Socket,
-        words: &'static str,
+        message: &'static str,
         accepted: impl FnOnce(Stream) + Send + 'static,
     ) {
         tokio::spawn(async move {
             match self.accept(socket).await {
                 Ok(stream) => accepted(stream),
-                Err(rejection) => rejection.log(words),
+                Err(rejection) => rejection.log(message),
             }
         });
     }
@@ -387,7 +386,7 @@ impl Acceptor {
             *stream.get_mut().0 = socket;
             return Ok(Stream::Tls(stream, revocation));
         }
-        // A silent client costs little until then.
+        // Wait for the first byte before setting up TLS, so that a silent client costs little.
         let why = match timeout(HANDSHAKE, socket.peek()).await {
             Ok(Ok(Some(first))) if self.plain && first != HANDSHAKE_RECORD => {
                 return Ok(Stream::Plain(socket));

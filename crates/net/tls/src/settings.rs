@@ -1,4 +1,4 @@
-//! One family of flags for TLS.
+//! The TLS flags of one kind of port: `--cert-file` and its relatives for clients, or `--peer-cert-file` and its relatives for peers.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ impl Version {
     /// Parses the name of a version; none if it is empty.
     ///
     /// # Errors
-    /// The name is unknown, in etcd's words. For old versions the text says why they are missing.
+    /// The name is unknown. The message is etcd's, and for TLS 1.0 and 1.1 it adds that they are insecure.
     pub fn parse(name: &str) -> Result<Option<Version>, Error> {
         match name {
             "" => Ok(None),
@@ -75,7 +75,7 @@ pub struct Settings {
     pub client_cert_file: Option<PathBuf>,
     /// `--client-key-file`.
     pub client_key_file: Option<PathBuf>,
-    /// `--trusted-ca-file`: the trusted authorities; by default the system's.
+    /// `--trusted-ca-file`: the trusted CAs; by default the system's.
     pub trusted_ca_file: Option<PathBuf>,
     /// `--client-cert-auth`: whether clients need a certificate. They also need one if there is a `trusted_ca_file`.
     pub client_cert_auth: bool,
@@ -83,7 +83,7 @@ pub struct Settings {
     pub crl_file: Option<PathBuf>,
     /// `--peer-cert-allowed-cn`: the certificate of the other side must have one of these common names.
     pub allowed_cns: Vec<String>,
-    /// `--client-cert-allowed-hostname`: it must have one of these names or addresses.
+    /// `--client-cert-allowed-hostname`: the certificate of the other side must have one of these names or addresses.
     pub allowed_hostnames: Vec<String>,
     /// Whether a client must connect from an address that its certificate names. Peers must, unless
     /// `--peer-skip-client-san-verification` is given.
@@ -103,7 +103,7 @@ impl Settings {
     }
 
     /// Whether clients need a certificate.
-    pub fn asks_clients(&self) -> bool {
+    pub fn requires_client_cert(&self) -> bool {
         self.trusted_ca_file.is_some() || self.client_cert_auth
     }
 

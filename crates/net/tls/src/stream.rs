@@ -1,4 +1,4 @@
-//! A connection of any kind.
+//! One type for all connections: a [`Socket`] is TCP or a Unix socket, and a [`Stream`] is a socket with or without TLS.
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -15,16 +15,16 @@ use tokio_rustls::TlsStream;
 use crate::certificate::Certificate;
 use crate::connection_limit::Permit;
 use crate::gate::Gated;
-use crate::revocation::{Half, List, Revocation};
+use crate::revocation::{Half, RevocationList, Revocation};
 
 /// A connection without TLS.
 #[derive(Debug)]
 pub enum Socket {
-    /// Over a network. The address is that of the other side: the system forgets it once the connection is reset.
+    /// A TCP connection. The remote address is stored, because the system forgets it once the connection is reset.
     Tcp(TcpStream, Option<SocketAddr>, Permit),
-    /// Inside this machine.
+    /// A connection over a Unix socket.
     Unix(UnixStream, Permit),
-    /// Either, behind a [`crate::Gate`].
+    /// Another socket behind a [`crate::Gate`].
     Gated(Box<Gated>),
 }
 
@@ -89,10 +89,10 @@ impl Socket {
     pub(crate) async fn peek_into(&self, bytes: &mut [u8]) -> io::Result<usize> {
         match self {
             Socket::Tcp(stream, ..) => {
-                stream.async_io(Interest::READABLE, || look(stream.as_fd(), bytes)).await
+                stream.async_io(Interest::READABLE, || peek_socket(stream.as_fd(), bytes)).await
             }
             Socket::Unix(stream, _) => {
-                stream.async_io(Interest::READABLE, || look(stream.as_fd(), bytes)).await
+                stream.async_io(Interest::READABLE, || peek_socket(stream.as_fd(), bytes)).await
             }
             Socket::Gated(gated) => Box::pin(gated.socket.peek_into(bytes)).await,
         }
@@ -103,7 +103,7 @@ fn duplicate<T: From<OwnedFd>>(socket: BorrowedFd<'_>) -> io::Result<T> {
     socket.try_clone_to_owned().map(T::from)
 }
 
-fn look(socket: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<usize> {
+fn peek_socket(socket: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<usize> {
     let (_, length) = rustix::net::recv(socket, bytes, RecvFlags::PEEK)?;
     Ok(length)
 }
@@ -118,12 +118,12 @@ pub enum Stream {
 }
 
 impl Stream {
-    pub(crate) fn secure(stream: TlsStream<Socket>, list: Option<&List>) -> Stream {
+    pub(crate) fn secure(stream: TlsStream<Socket>, list: Option<&RevocationList>) -> Stream {
         let revocation = list.map(|list| list.watch(&stream));
         Stream::Tls(Box::new(stream), revocation)
     }
 
-    /// Whether it has TLS.
+    /// Whether the connection uses TLS.
     pub fn is_secure(&self) -> bool {
         matches!(self, Stream::Tls(..))
     }
@@ -148,7 +148,7 @@ impl Stream {
     }
 
     /// Delays TCP's acknowledgements by up to some 40 ms, so that they leave with the next data. Linux returns to its default
-    /// soon, so this is to be called now and then. Other systems are not changed.
+    /// soon, so call this repeatedly. Other systems are not changed.
     pub fn acknowledge_late(&self) {
         match self {
             Stream::Plain(socket) => socket.acknowledge_late(),
@@ -167,8 +167,8 @@ impl Stream {
     pub fn common_name(&self) -> Option<String> {
         let Stream::Tls(stream, _) = self else { return None };
         let (_, session) = stream.get_ref();
-        let shown = session.peer_certificates()?.first()?;
-        Some(Certificate::read(shown).map(|certificate| certificate.common_name).unwrap_or_default())
+        let presented = session.peer_certificates()?.first()?;
+        Some(Certificate::read(presented).map(|certificate| certificate.common_name).unwrap_or_default())
     }
 
     /// The last second of the validity of the other side's certificate, since 1970.
@@ -179,6 +179,7 @@ impl Stream {
     }
 }
 
+/// Evaluates the same expression for whichever variant an enum has.
 macro_rules! each {
     ($kind:ident { $($case:ident),+ }, $self:expr, $stream:ident => $call:expr) => {
         match $self {
@@ -187,6 +188,7 @@ macro_rules! each {
     };
 }
 
+/// Implements `AsyncRead` and `AsyncWrite` for an enum by delegating to its variants, after an optional check.
 macro_rules! forward {
     ($kind:ident { $($case:ident),+ } $(, $check:ident)?) => {
         impl AsyncRead for $kind {

@@ -1,25 +1,23 @@
 //! Session tickets, with which a client resumes a session without the signatures of a full handshake.
 //!
-//! rustls does not check a client's certificates when it resumes a session. So a ticket has them before rustls's own state, and
-//! counts only if they pass the checks of a full handshake at that moment. Otherwise a full handshake follows, which names the reason.
-//! The keys of tickets belong to one version of one server's files, and are never stored.
+//! rustls does not check a client's certificates when it resumes a session. So each ticket contains the client's chain in front of rustls's own state, and is accepted only if that chain still passes the checks of a full handshake. Otherwise a full handshake follows, which reports the reason. The ticket keys are replaced whenever the server's files change, and are never stored.
 
 use std::sync::Arc;
 
 use rustls::server::ProducesTickets;
 use rustls_pki_types::{CertificateDer, UnixTime};
 
-use crate::verify::Clients;
+use crate::verify::ClientVerifier;
 
-/// A session with more bytes gets no ticket, since that must fit into the client's first message.
+/// A session with more bytes gets no ticket, since the ticket must fit into the client's first message.
 const MAX_SESSION: usize = 16 << 10;
 
-/// Makes and opens the tickets of one connection.
+/// Encrypts and decrypts the tickets of one connection.
 #[derive(Debug)]
 pub(crate) struct Tickets {
     pub(crate) keys: Arc<dyn ProducesTickets>,
-    /// None if clients need no certificate.
-    pub(crate) clients: Option<Arc<Clients>>,
+    /// The verifier of the client's chain; `None` if clients need no certificate.
+    pub(crate) clients: Option<Arc<ClientVerifier>>,
 }
 
 impl ProducesTickets for Tickets {
@@ -53,8 +51,8 @@ impl ProducesTickets for Tickets {
             rest = after;
         }
         if let Some(clients) = &self.clients {
-            let (shown, others) = chain.split_first()?;
-            clients.accept(shown, others, UnixTime::now()).ok()?;
+            let (presented, others) = chain.split_first()?;
+            clients.accept(presented, others, UnixTime::now()).ok()?;
         }
         Some(rest.to_vec())
     }

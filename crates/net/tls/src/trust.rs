@@ -1,9 +1,9 @@
-//! Whether a certificate is trusted: finds a chain from it to an authority, by Go's rules.
+//! Decides whether a certificate is trusted, by searching for a chain from it to a trusted CA, with Go's rules.
 //!
 //! A certificate is trusted if it is one of the trusted ones, or if one of these has signed it, directly or through
 //! intermediate certificates, which may be sent in any order. Every certificate of the chain must be valid now, and all
 //! but the first must be allowed to sign. As in Go, three of the usual rules do not apply: a trusted certificate of version
-//! 1 may be an authority; the certificate of an authority (`CA:TRUE`) may be used by a client or server; and policies are
+//! 1 may be a CA; the certificate of a CA (`CA:TRUE`) may be used by a client or server; and policies are
 //! ignored.
 
 use std::fmt;
@@ -16,7 +16,7 @@ use crate::certificate::Certificate;
 use crate::extensions::{CaFlag, Use};
 use crate::names::Names;
 
-/// The most signatures that are verified for one certificate, so that no client can waste the processor (Go's figure).
+/// The most signatures that are verified for one certificate, so that no client can waste CPU time (Go's figure).
 const MOST_SIGNATURES: usize = 100;
 
 /// The trusted certificates.
@@ -30,31 +30,31 @@ pub(crate) struct Trust {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
     Unreadable(String),
-    /// It has a critical extension that is not understood, with this id.
+    /// The certificate has a critical extension that is not understood, with this ID.
     Critical(String),
-    /// It is not valid yet.
-    Early,
-    /// It has expired.
-    Late,
-    /// No trusted authority has signed it. If an issuer was refused, the reason.
+    /// The certificate is not valid yet.
+    NotYetValid,
+    /// The certificate has expired.
+    Expired,
+    /// No trusted CA has signed the certificate. If a possible issuer was refused, this has the reason.
     Unknown(Option<Box<Refusal>>),
-    /// Its issuer may not sign certificates, for this reason.
-    NoAuthority(&'static str),
+    /// The issuer may not sign certificates, for this reason.
+    IssuerNotCa(&'static str),
     /// The signature is not its issuer's.
-    Forged,
+    BadSignature,
     /// The signature has this algorithm, which is unknown or unsafe.
     Unsafe(String),
-    /// The chain below an authority is longer than it allows.
+    /// The chain below a CA is longer than it allows.
     TooLong,
-    /// An authority was not allowed to sign one of the names.
+    /// A CA was not allowed to sign one of the names.
     Constrained(String),
-    /// Its extended key usage, or that of an authority above it, does not allow this use.
+    /// The extended key usage of the certificate, or of a CA above it, does not allow this use.
     Usage(Use),
-    /// It has other names.
+    /// The certificate is not valid for the host that was dialed.
     Host(String),
-    /// It has none of the allowed names.
+    /// The certificate has none of the allowed names.
     NotAllowed,
-    /// Its serial number is on the revocation list.
+    /// This serial number is on the revocation list.
     Revoked(Vec<u8>),
     /// The revocation list cannot be read, for this reason.
     NoList(String),
@@ -63,23 +63,23 @@ pub(crate) enum Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::Unreadable(words) => f.write_str(words),
+            Refusal::Unreadable(message) => f.write_str(message),
             Refusal::Critical(id) => write!(f, "x509: unhandled critical extension {id}"),
-            Refusal::Early => {
+            Refusal::NotYetValid => {
                 f.write_str("x509: certificate has expired or is not yet valid: it is not yet valid")
             }
-            Refusal::Late => f.write_str("x509: certificate has expired or is not yet valid: it has expired"),
+            Refusal::Expired => f.write_str("x509: certificate has expired or is not yet valid: it has expired"),
             Refusal::Unknown(None) => f.write_str("x509: certificate signed by unknown authority"),
             Refusal::Unknown(Some(hint)) => {
                 write!(f, "x509: certificate signed by unknown authority (possibly because of: {hint})")
             }
-            Refusal::NoAuthority(why) => {
+            Refusal::IssuerNotCa(why) => {
                 write!(
                     f,
                     "x509: the certificate's issuer is not authorized to sign other certificates: {why}"
                 )
             }
-            Refusal::Forged => {
+            Refusal::BadSignature => {
                 f.write_str("x509: the certificate's signature does not match its issuer's public key")
             }
             Refusal::Unsafe(algorithm) => write!(
@@ -101,22 +101,22 @@ impl fmt::Display for Refusal {
                     "x509: certificate specifies an incompatible key usage: extendedKeyUsage lacks {missing}"
                 )
             }
-            Refusal::Host(words) => f.write_str(words),
+            Refusal::Host(message) => f.write_str(message),
             Refusal::NotAllowed => f.write_str("client certificate authentication failed"),
             Refusal::Revoked(serial) => {
                 write!(f, "transport: certificate serial {} revoked", crate::Serial(serial.clone()))
             }
-            Refusal::NoList(words) => f.write_str(words),
+            Refusal::NoList(message) => f.write_str(message),
         }
     }
 }
 
-/// The alert for the other side: Go's, and one for revoked certificates.
+/// Selects the TLS alert for the other side: the one that Go sends, except that a revoked certificate has its own.
 impl From<&Refusal> for Error {
     fn from(refusal: &Refusal) -> Error {
         Error::InvalidCertificate(match refusal {
-            Refusal::Early => CertificateError::NotValidYet,
-            Refusal::Late => CertificateError::Expired,
+            Refusal::NotYetValid => CertificateError::NotValidYet,
+            Refusal::Expired => CertificateError::Expired,
             Refusal::Unknown(_) => CertificateError::UnknownIssuer,
             Refusal::Revoked(_) => CertificateError::Revoked,
             // `bad_certificate`
@@ -138,18 +138,18 @@ impl Trust {
     /// Checks the certificate of the other side, with the `others` that it has sent, and returns it.
     ///
     /// # Errors
-    /// It is not trusted.
+    /// The certificate is not trusted.
     pub(crate) fn check(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
         use_: Use,
         now: UnixTime,
     ) -> Result<Certificate, Refusal> {
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        let shown = Certificate::read(shown).map_err(Refusal::Unreadable)?;
-        shown.is_good_at(now)?;
-        // Unreadable ones are skipped: they may not be needed.
+        let presented = Certificate::read(presented).map_err(Refusal::Unreadable)?;
+        presented.check_validity(now)?;
+        // Unreadable intermediate certificates are skipped, since the chain may not need them.
         let others: Vec<Certificate> = others.iter().filter_map(|der| Certificate::read(der).ok()).collect();
         let mut search = Search {
             roots: &self.roots,
@@ -159,41 +159,42 @@ impl Trust {
             now,
             signatures: 0,
             hint: None,
-            verdict: None,
+            refusal: None,
         };
-        let is_trusted_itself = self.roots.iter().any(|root| root.der == shown.der);
-        let is_believed =
-            if is_trusted_itself { search.is_good(&[&shown]) } else { search.climb(&mut vec![&shown]) };
-        match (is_believed, search.verdict, search.hint) {
-            (true, ..) => Ok(shown),
-            (false, Some(verdict), _) => Err(verdict),
+        let is_trusted_itself = self.roots.iter().any(|root| root.der == presented.der);
+        let is_trusted =
+            if is_trusted_itself { search.accepts_chain(&[&presented]) } else { search.extend_chain(&mut vec![&presented]) };
+        match (is_trusted, search.refusal, search.hint) {
+            (true, ..) => Ok(presented),
+            (false, Some(refusal), _) => Err(refusal),
             (false, None, hint) => Err(Refusal::Unknown(hint.map(Box::new))),
         }
     }
 }
 
+/// The state of a depth-first search for a chain.
 struct Search<'a> {
     roots: &'a [Certificate],
     verified: &'a VerifiedSignatures,
     others: &'a [Certificate],
     use_: Use,
     now: i64,
-    /// How many were verified.
+    /// The number of signatures that were verified so far.
     signatures: usize,
     /// Why the first issuer was refused.
     hint: Option<Refusal>,
     /// Why the first complete chain was refused.
-    verdict: Option<Refusal>,
+    refusal: Option<Refusal>,
 }
 
 impl<'a> Search<'a> {
     /// Extends a chain to a trusted certificate. True if a valid one was found.
-    fn climb(&mut self, chain: &mut Vec<&'a Certificate>) -> bool {
+    fn extend_chain(&mut self, chain: &mut Vec<&'a Certificate>) -> bool {
         let Some(child) = chain.last().copied() else { return false };
         let (roots, others) = (self.roots, self.others);
         let parents = roots.iter().map(|root| (root, true)).chain(others.iter().map(|other| (other, false)));
         for (parent, is_root) in parents.filter(|(parent, _)| parent.subject == child.issuer) {
-            // Authorities may have signed each other.
+            // CAs may have signed each other, so skip any that would close a cycle.
             if chain.iter().any(|known| known.is_same_as(parent)) {
                 continue;
             }
@@ -202,14 +203,15 @@ impl<'a> Search<'a> {
             }
             self.signatures += 1;
             if let Err(why) = parent
-                .may_follow(chain, is_root, self.now)
+                .check_issuer(chain, is_root, self.now)
                 .and_then(|()| child.check_signature(parent, self.verified))
             {
                 self.hint.get_or_insert(why);
                 continue;
             }
             chain.push(parent);
-            if if is_root { self.is_good(chain) } else { self.climb(chain) } {
+            let is_trusted = if is_root { self.accepts_chain(chain) } else { self.extend_chain(chain) };
+            if is_trusted {
                 return true;
             }
             chain.pop();
@@ -218,8 +220,8 @@ impl<'a> Search<'a> {
     }
 
     /// Checks a complete chain: the uses and name constraints of each certificate apply to all below it.
-    fn is_good(&mut self, chain: &[&Certificate]) -> bool {
-        let verdict = if chain.iter().any(|one| !one.is_for(self.use_)) {
+    fn accepts_chain(&mut self, chain: &[&Certificate]) -> bool {
+        let refusal = if chain.iter().any(|one| !one.is_for(self.use_)) {
             Refusal::Usage(self.use_)
         } else {
             let above = |place: usize| chain[place + 1..].iter().filter_map(|one| one.constraints.as_ref());
@@ -227,47 +229,47 @@ impl<'a> Search<'a> {
             match all.find_map(|(place, one)| above(place).find_map(|limits| limits.check(&one.names).err()))
             {
                 None => return true,
-                Some(words) => Refusal::Constrained(words),
+                Some(message) => Refusal::Constrained(message),
             }
         };
-        self.verdict.get_or_insert(verdict);
+        self.refusal.get_or_insert(refusal);
         false
     }
 }
 
 impl Certificate {
-    /// Checks its validity at this time, whatever its issuer.
-    fn is_good_at(&self, now: i64) -> Result<(), Refusal> {
+    /// Checks the validity period and the critical extensions, without regard to the issuer.
+    fn check_validity(&self, now: i64) -> Result<(), Refusal> {
         match &self.critical {
             Some(id) => Err(Refusal::Critical(id.clone())),
-            None if now < self.not_before => Err(Refusal::Early),
-            None if now > self.not_after => Err(Refusal::Late),
+            None if now < self.not_before => Err(Refusal::NotYetValid),
+            None if now > self.not_after => Err(Refusal::Expired),
             None => Ok(()),
         }
     }
 
-    /// Whether both are certificates of one authority, perhaps from different issuers.
+    /// Whether both are certificates of the same CA, perhaps from different issuers.
     pub(crate) fn is_same_as(&self, other: &Certificate) -> bool {
         self.subject == other.subject && self.key == other.key && self.names == other.names
     }
 
-    /// Checks that it may be the issuer of a chain's last certificate.
-    fn may_follow(&self, chain: &[&Certificate], is_root: bool, now: i64) -> Result<(), Refusal> {
-        self.is_good_at(now)?;
-        let authority = self.authority;
-        match authority.ca_flag {
+    /// Checks that this certificate may be the issuer of the chain's last certificate.
+    fn check_issuer(&self, chain: &[&Certificate], is_root: bool, now: i64) -> Result<(), Refusal> {
+        self.check_validity(now)?;
+        let ca_properties = self.ca_properties;
+        match ca_properties.ca_flag {
             CaFlag::True => {}
             CaFlag::BeforeVersion3 if is_root => {}
-            CaFlag::False => return Err(Refusal::NoAuthority("the issuer's certificate has CA:FALSE")),
+            CaFlag::False => return Err(Refusal::IssuerNotCa("the issuer's certificate has CA:FALSE")),
             CaFlag::Missing | CaFlag::BeforeVersion3 => {
-                return Err(Refusal::NoAuthority("the issuer's certificate lacks CA:TRUE"));
+                return Err(Refusal::IssuerNotCa("the issuer's certificate lacks CA:TRUE"));
             }
         }
-        if !authority.may_sign {
-            return Err(Refusal::NoAuthority("the issuer's key usage lacks keyCertSign"));
+        if !ca_properties.may_sign {
+            return Err(Refusal::IssuerNotCa("the issuer's key usage lacks keyCertSign"));
         }
         let between = chain.len() - 1;
-        match authority.path_length {
+        match ca_properties.path_length {
             Some(most) if between > most as usize => Err(Refusal::TooLong),
             _ => Ok(()),
         }
@@ -281,26 +283,26 @@ impl Certificate {
         let signed = &self.signed;
         let algorithm = signed.algorithm.ok_or_else(|| Refusal::Unsafe(signed.by.clone()))?;
         let is_signed = verified.has_signed(&parent.key, algorithm, &signed.message, &signed.signature);
-        if is_signed { Ok(()) } else { Err(Refusal::Forged) }
+        if is_signed { Ok(()) } else { Err(Refusal::BadSignature) }
     }
 }
 
 impl Names {
-    /// Checks that a host is among them.
+    /// Checks that the certificate is valid for `host`.
     ///
     /// # Errors
-    /// It is not. The message lists the names.
+    /// No name matches. The message lists the names.
     pub(crate) fn check(&self, host: &str) -> Result<(), Refusal> {
         if self.contain(host) {
             return Ok(());
         }
-        let words = if self.hosts.is_empty() && self.addresses.is_empty() {
+        let message = if self.hosts.is_empty() && self.addresses.is_empty() {
             format!("x509: certificate is not valid for any names, but wanted to match {host}")
         } else {
             let addresses = self.addresses.iter().map(ToString::to_string);
             let valid: Vec<String> = self.hosts.iter().cloned().chain(addresses).collect();
             format!("x509: certificate is valid for {}, not {host}", valid.join(", "))
         };
-        Err(Refusal::Host(words))
+        Err(Refusal::Host(message))
     }
 }

@@ -22,11 +22,11 @@ use crate::{Settings, material};
 /// The rules for certificates of the other side.
 pub(crate) struct Rules {
     pub(crate) trust: Trust,
-    /// The names of the authorities, by which clients choose their certificate.
+    /// The names of the CAs, by which clients choose their certificate.
     names: Vec<DistinguishedName>,
     /// A certificate must have one of these common names; any if the list is empty.
     common_names: Vec<String>,
-    /// The same for names of hosts.
+    /// A certificate must have one of these host names; any if the list is empty.
     hosts: Vec<String>,
     revoked: Option<Arc<Reloading<Revoked>>>,
 }
@@ -39,44 +39,44 @@ impl fmt::Debug for Rules {
 
 impl Rules {
     /// # Errors
-    /// The authorities cannot be read.
+    /// The CAs cannot be read.
     pub(crate) fn new(
         settings: &Settings,
         revoked: Option<Arc<Reloading<Revoked>>>,
     ) -> Result<Rules, crate::Error> {
         let file = settings.trusted_ca_file.as_deref();
-        let trust = material::authorities(file)?;
-        // As in Go, the system's authorities are not sent: there are too many.
+        let trust = material::trusted_cas(file)?;
+        // As in Go, the names of the system's CAs are not sent: there are too many.
         let names = if file.is_some() { trust.names() } else { Vec::new() };
         let (common_names, hosts) = (settings.allowed_cns.clone(), settings.allowed_hostnames.clone());
         Ok(Rules { trust, names, common_names, hosts, revoked })
     }
 
-    /// Whether a chain that these rules accept is a peer's, and could not be that of a client under the rules `clients`.
+    /// Whether a chain that these rules accept proves a peer. It does if these rules have an allow list, if the certificate is valid for servers and names a host, or if the client port's rules (`clients`) would not accept it.
     pub(crate) fn is_for_peers(&self, chain: &[CertificateDer<'_>], clients: Option<&Rules>) -> bool {
-        let Some((shown, others)) = chain.split_first() else { return false };
+        let Some((presented, others)) = chain.split_first() else { return false };
         let is_listed = !self.common_names.is_empty() || !self.hosts.is_empty();
-        let is_machines = |one: Certificate| {
+        let is_machine_certificate = |one: Certificate| {
             one.is_for(Use::Server) && !(one.names.hosts.is_empty() && one.names.addresses.is_empty())
         };
-        let is_clients = |clients: &Rules| {
+        let is_accepted_as_client = |clients: &Rules| {
             // The sender can leave out an intermediate CA that only these rules know.
             let known = self.trust.roots.iter().map(|root| root.der.clone());
             let others: Vec<CertificateDer<'_>> = known.chain(others.iter().cloned()).collect();
-            clients.trust.check(shown, &others, Use::Client, UnixTime::now()).is_ok()
+            clients.trust.check(presented, &others, Use::Client, UnixTime::now()).is_ok()
         };
-        is_listed || Certificate::read(shown).is_ok_and(is_machines) || !clients.is_some_and(is_clients)
+        is_listed || Certificate::read(presented).is_ok_and(is_machine_certificate) || !clients.is_some_and(is_accepted_as_client)
     }
 
     fn check(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
         use_: Use,
         host: Option<&str>,
         now: UnixTime,
     ) -> Result<(), Refusal> {
-        let certificate = self.trust.check(shown, others, use_, now)?;
+        let certificate = self.trust.check(presented, others, use_, now)?;
         if let Some(host) = host {
             certificate.names.check(host)?;
         }
@@ -88,7 +88,7 @@ impl Rules {
         }
         let Some(revoked) = &self.revoked else { return Ok(()) };
         let revoked = match use_ {
-            // As in etcd: without a readable list any client may be revoked.
+            // As in etcd, an unreadable list rejects all clients, since any of them may be revoked.
             Use::Client => revoked.now(),
             // A damaged file must not cut a member off from its cluster.
             Use::Server => revoked.now_or_before(),
@@ -107,29 +107,29 @@ impl Rules {
 
 /// Why a certificate was refused on one connection. The errors of rustls cannot carry a text.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Why(Arc<Mutex<Option<String>>>);
+pub(crate) struct RefusalSlot(Arc<Mutex<Option<String>>>);
 
-impl Why {
+impl RefusalSlot {
     fn note(&self, checked: Result<(), Refusal>) -> Result<(), Error> {
         checked.map_err(|refusal| {
             let error = Error::from(&refusal);
-            let words = refusal.to_string();
-            let is_gos = words.starts_with("x509: ");
+            let message = refusal.to_string();
+            let is_x509_error = message.starts_with("x509: ");
             *self.0.lock() =
-                Some(if is_gos { format!("tls: failed to verify certificate: {words}") } else { words });
+                Some(if is_x509_error { format!("tls: failed to verify certificate: {message}") } else { message });
             error
         })
     }
 
     /// The message for a failed handshake.
     pub(crate) fn of(&self, error: &std::io::Error) -> String {
-        if let Some(words) = self.0.lock().take() {
-            return words;
+        if let Some(message) = self.0.lock().take() {
+            return message;
         }
         let inner = error.get_ref().and_then(|error| error.downcast_ref::<Error>());
         match inner {
             Some(Error::NoCertificatesPresented) => "tls: client didn't provide a certificate".to_owned(),
-            // Go's words. Most often it is HTTP without TLS.
+            // Go's message. Most often it is HTTP without TLS.
             Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
                 "tls: first record does not look like a TLS handshake".to_owned()
             }
@@ -154,27 +154,27 @@ fn verify(
 
 /// Verifies the certificates of one connection's client.
 #[derive(Debug)]
-pub(crate) struct Clients {
+pub(crate) struct ClientVerifier {
     rules: Arc<Rules>,
-    why: Why,
+    why: RefusalSlot,
     accepted: Mutex<Vec<CertificateDer<'static>>>,
 }
 
-impl Clients {
-    pub(crate) fn new(rules: Arc<Rules>, why: Why) -> Clients {
-        Clients { rules, why, accepted: Mutex::default() }
+impl ClientVerifier {
+    pub(crate) fn new(rules: Arc<Rules>, why: RefusalSlot) -> ClientVerifier {
+        ClientVerifier { rules, why, accepted: Mutex::default() }
     }
 
     /// Checks a chain from a handshake or from a ticket.
     pub(crate) fn accept(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Refusal> {
-        self.rules.check(shown, others, Use::Client, None, now)?;
+        self.rules.check(presented, others, Use::Client, None, now)?;
         *self.accepted.lock() =
-            [shown].into_iter().chain(others).map(|der| der.clone().into_owned()).collect();
+            [presented].into_iter().chain(others).map(|der| der.clone().into_owned()).collect();
         Ok(())
     }
 
@@ -184,7 +184,7 @@ impl Clients {
     }
 }
 
-/// What both traits ask of signatures.
+/// The signature methods that `ClientCertVerifier` and `ServerCertVerifier` both require.
 macro_rules! verify_signatures {
     () => {
         fn verify_tls12_signature(
@@ -211,7 +211,7 @@ macro_rules! verify_signatures {
     };
 }
 
-impl ClientCertVerifier for Clients {
+impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &self.rules.names
     }
@@ -231,13 +231,13 @@ impl ClientCertVerifier for Clients {
 
 /// Verifies servers' certificates.
 #[derive(Debug)]
-pub(crate) struct Servers {
-    /// None if no certificate is checked: the connection is encrypted, but the server may be any.
+pub(crate) struct ServerVerifier {
+    /// None if no certificate is checked: the connection is encrypted, but the server is not authenticated.
     pub(crate) rules: Option<Arc<Rules>>,
-    pub(crate) why: Why,
+    pub(crate) why: RefusalSlot,
 }
 
-impl ServerCertVerifier for Servers {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

@@ -1,16 +1,13 @@
-//! Replaces authorities that h2 refuses.
+//! Replaces `:authority` headers that h2 would refuse.
 //!
 //! gRPC services do not use the header `:authority`, and Go's servers accept any value. Clients of etcd up to 3.5.0 send a
 //! list of endpoints (`#initially=[…]`) or a whole URL, and all clients on a Unix socket its path. h2 refuses a request whose
 //! authority is no host name, and has no setting for that. So the head of each request is scanned before h2 reads it, and
 //! such an authority is overwritten with another of the same length.
 //!
-//! A setting of h2's would do instead. `h2-authority.patch`, beside `src`, adds it to h2 0.4.20 in 35 lines: `server::Builder` gets
-//! `ignore_invalid_authority`, which leaves such an authority out of the request. Once h2
-//! has it, this module and `huffman` go.
+//! The replacement has the same length on the wire, so that no other byte moves. It also has the same length after decoding: both sides evict from HPACK's dynamic table by the sizes of its fields (RFC 7541, section 4), and their tables would differ otherwise.
 //!
-//! Its length is the same both on the wire, so that no other byte moves, and after decoding: both sides of a connection
-//! manage the table of fields by their sizes (RFC 7541, section 4), and the tables would differ otherwise.
+//! An option in h2 would make this module and `huffman` unnecessary. `h2-authority.patch`, beside `src`, adds one to h2 0.4.20 in 35 lines: `server::Builder` gets `ignore_invalid_authority`, which leaves such an authority out of the request.
 
 use std::io;
 use std::ops::Range;
@@ -34,7 +31,7 @@ const PRIORITY: u8 = 0x20;
 const INDEX: usize = 1;
 const NAME: &[u8] = b":authority";
 
-/// An empty `via` from HPACK's table, which has no effect.
+/// The one-byte encoding of an empty `via` header from HPACK's static table. It serves as harmless filler.
 const EMPTY_VIA: u8 = 0x80 | 60;
 
 /// A connection on which every request has an authority that h2 accepts, and small frames are joined.
@@ -45,7 +42,7 @@ pub(crate) struct CorrectedAuthority<T> {
     held: Held,
 }
 
-/// The head of a request that arrives in pieces. It is passed on once it is complete.
+/// The payload of a HEADERS frame that arrives in pieces. It is buffered, and passed on to h2 once it is complete.
 #[derive(Default)]
 struct Held {
     bytes: Vec<u8>,
@@ -63,8 +60,7 @@ impl<T> CorrectedAuthority<T> {
 
     /// Corrects the requests in new bytes. Returns how many bytes may be passed on; the rest is held.
     ///
-    /// Each request counts as work of this task, so that it yields to others after some hundred requests. tokio counts only
-    /// reads, and one read may have hundreds of requests.
+    /// Each request consumes a unit of tokio's cooperative budget, so that the task yields after some hundred requests. By itself tokio counts only reads, and one read may contain hundreds of requests.
     fn received(&mut self, context: &mut Context<'_>, bytes: &mut [u8]) -> usize {
         let mut requests: Vec<(Head, Range<usize>)> = Vec::new();
         let mut small: Vec<Small> = Vec::new();
@@ -93,7 +89,7 @@ impl<T> CorrectedAuthority<T> {
 }
 
 impl<T: AsyncRead + Unpin> CorrectedAuthority<T> {
-    /// Reads more of what is held; false at the end of the connection.
+    /// Reads more of the buffered frame's payload. Returns false at the end of the connection.
     fn poll_rest(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
         let Held { bytes, missing, flags, .. } = &mut self.held;
         let at = bytes.len();
@@ -192,8 +188,7 @@ fn correct(flags: u8, payload: &mut [u8]) {
                 fields[value].copy_from_slice(&other);
             }
         }
-        // Java's clients send an empty one, as one byte that changes no table. It is replaced by another such field, which must
-        // come after those whose names begin with a colon.
+        // Java's clients send an empty authority, as a one-byte reference to the static table. It is replaced by [`EMPTY_VIA`], which moves to the end of the block, because regular headers must follow the pseudo-headers.
         Some(AuthorityField::Empty { at }) if flags & END_HEADERS != 0 => {
             fields[at..].rotate_left(1);
             fields[at..].last_mut().into_iter().for_each(|last| *last = EMPTY_VIA);
@@ -202,7 +197,7 @@ fn correct(flags: u8, payload: &mut [u8]) {
     }
 }
 
-/// The replacement for an authority. None if it is valid, or if no valid one has its lengths.
+/// The replacement for an authority. `None` if the authority is valid, or if no valid one has the same encoded and decoded lengths.
 fn replacement(value: &[u8], is_huffman: bool) -> Option<Vec<u8>> {
     if !is_huffman {
         return Authority::try_from(value).is_err().then(|| vec![b'X'; value.len()]);
@@ -211,7 +206,7 @@ fn replacement(value: &[u8], is_huffman: bool) -> Option<Vec<u8>> {
     if Authority::try_from(text.as_slice()).is_ok() {
         return None;
     }
-    // The letters with the longest codes that fit, until too few bits are left to fill a byte.
+    // Build a text with as many characters, and as many encoded bytes. `BY_LENGTH` has valid characters from the longest Huffman code to the shortest. Each position gets the longest code that the remaining spare bits (`more`) allow.
     const BY_LENGTH: &[u8] = b"~+!Xkba";
     const SHORTEST: usize = huffman::length(b'a');
     let mut more = (8 * value.len()).checked_sub(SHORTEST * text.len())?;
@@ -228,7 +223,7 @@ fn replacement(value: &[u8], is_huffman: bool) -> Option<Vec<u8>> {
 enum AuthorityField {
     /// A text, perhaps in the Huffman code.
     Text { value: Range<usize>, is_huffman: bool },
-    /// The empty one of HPACK's table.
+    /// A reference to the empty authority in HPACK's static table, at this offset.
     Empty { at: usize },
 }
 
@@ -243,6 +238,7 @@ impl Fields<'_> {
     fn authority(&mut self) -> Option<AuthorityField> {
         loop {
             let at = self.at;
+            // The first bits select the representation: indexed, literal with indexing, table size update, or other literal.
             let (bits, is_written_out) = match *self.block.get(self.at)? {
                 0x80.. => (7, false),
                 0x40.. => (6, true),
@@ -270,7 +266,7 @@ impl Fields<'_> {
         }
     }
 
-    /// A number that begins in the last `bits` of a byte (section 5.1).
+    /// Reads an HPACK integer that begins in the lowest `bits` of a byte (section 5.1).
     fn number(&mut self, bits: u32) -> Option<usize> {
         let most = (1 << bits) - 1;
         let mut number = usize::from(*self.block.get(self.at)?) & most;
@@ -278,7 +274,7 @@ impl Fields<'_> {
         if number < most {
             return Some(number);
         }
-        // No length here has more digits.
+        // No length within a frame needs more than three continuation bytes.
         for shift in [0, 7, 14] {
             let byte = *self.block.get(self.at)?;
             self.at += 1;

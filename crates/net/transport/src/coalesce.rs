@@ -1,8 +1,6 @@
 //! Gathers small writes to a connection.
 //!
-//! If a socket takes several pieces at once, h2 writes each payload of more than 256 bytes by itself, so that many small
-//! answers that are ready at the same moment would take a system call each. Here small pieces wait for the flush that
-//! follows. A large piece is sent together with those that wait, without being copied.
+//! If a socket supports vectored writes, h2 writes each payload of more than 256 bytes separately, so many small responses that are ready together would need a system call each. This layer buffers small writes until the next flush. A large write is sent together with the buffered bytes, without being copied.
 //!
 //! h2 also flushes after each payload of a kibibyte or more, even if further frames are queued. Such a flush is skipped. h2
 //! flushes again when it has no more frames, and whenever its task is polled.
@@ -13,13 +11,13 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The most bytes that wait: two HTTP/2 frames of the default size.
+/// The most bytes that are buffered: two HTTP/2 frames of the default size.
 const MAX_HELD: usize = 33 << 10;
 
 /// The largest buffer that an idle connection keeps.
 const MAX_KEPT: usize = 16 << 10;
 
-/// h2 passes a payload of so many bytes in a write of its own.
+/// h2 passes a payload of at least this many bytes in a write of its own, and then flushes.
 const LONG_PAYLOAD: usize = 1 << 10;
 
 /// Holds small writes back until a flush, or until there are [`MAX_HELD`] bytes of them.
@@ -37,7 +35,7 @@ impl<T: AsyncWrite + Unpin> Coalesced<T> {
         Self { inner, held: Vec::new(), sent: 0, skips_flush: false }
     }
 
-    /// Sends the held bytes and as much of `next` as the socket takes. Returns how much of `next` that was.
+    /// Sends the held bytes and as much of `next` as the socket accepts. Returns how much of `next` that was.
     fn send(&mut self, context: &mut Context<'_>, next: &[u8]) -> Poll<io::Result<usize>> {
         loop {
             let held = &self.held[self.sent..];

@@ -1,4 +1,4 @@
-//! Connections: accepted on one thread, served on all, closed when the process stops.
+//! Accepts connections on one thread, serves each in a task on a pool of threads, and closes them when the process stops.
 
 use std::io;
 use std::sync::Arc;
@@ -21,70 +21,70 @@ use crate::keepalive_limits::PingLimited;
 use crate::traffic::{Counted, TrafficCounters};
 use crate::{early, http2};
 
-/// How long the calls of open connections may take to end once the process stops.
+/// How long the calls of open connections have to complete once the process stops.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The unsent bytes that the system buffers for a client. With its default of megabytes, a slow reader would seem to have stalled.
 const UNSENT_BYTES: u32 = 128 << 10;
 
-/// etcd's words for a failed handshake.
+/// etcd's log message for a failed handshake.
 const REJECTED: &str = "rejected connection on client endpoint";
 
-/// A port that does not listen yet.
+/// A port whose connections are not being accepted yet.
 pub struct Port<A> {
     /// The listening socket.
     pub listener: Listener,
-    /// The requests that it serves.
+    /// The kinds of requests that the port serves.
     pub protocols: Protocols,
-    /// Answers them.
-    pub answer: A,
+    /// The handler of the port's requests.
+    pub handler: A,
 }
 
 /// A connection on its way to the thread that serves it.
 struct Accepted<A> {
     connection: tls::Incoming,
     protocols: Protocols,
-    answer: A,
+    handler: A,
 }
 
 /// The accepted connections.
 pub struct Queue<A>(UnboundedReceiver<Accepted<A>>);
 
-/// Accepts connections for a queue, which ends when the last clone is dropped.
+/// Accepts connections, and sends them to a [`Queue`]. The queue closes when the last clone is dropped.
 #[derive(Clone)]
-pub struct Dealer<A>(UnboundedSender<Accepted<A>>);
+pub struct QueueSender<A>(UnboundedSender<Accepted<A>>);
 
 /// An empty queue.
-pub fn queue<A>() -> (Dealer<A>, Queue<A>) {
+pub fn queue<A>() -> (QueueSender<A>, Queue<A>) {
     let (sender, receiver) = unbounded_channel();
-    (Dealer(sender), Queue(receiver))
+    (QueueSender(sender), Queue(receiver))
 }
 
-impl<A: RequestHandler> Dealer<A> {
+impl<A: RequestHandler> QueueSender<A> {
     /// Accepts the connections of a port until `stopping`.
     pub async fn accept(self, port: Port<A>, stopping: impl Future<Output = ()>) {
         self.accept_if(port, stopping, |_| true).await;
     }
 
-    /// The same, but closes the connections that are not `wanted`.
+    /// Like [`QueueSender::accept`], but closes each connection for which `wanted` returns false.
     pub async fn accept_if(
         self,
         port: Port<A>,
         stopping: impl Future<Output = ()>,
         wanted: impl Fn(&tls::Incoming) -> bool,
     ) {
-        let Port { listener, protocols, answer } = port;
+        let Port { listener, protocols, handler } = port;
         let listener = match listener.listen() {
             Ok(listener) => listener,
             Err(error) => return tracing::error!(%error, "cannot accept connections"),
         };
         // The queue is gone if the process stops.
-        let deal = |connection| {
+        let enqueue = |connection| {
             if wanted(&connection) {
-                drop(self.0.send(Accepted { connection, protocols, answer: answer.clone() }));
+                drop(self.0.send(Accepted { connection, protocols, handler: handler.clone() }));
             }
         };
-        listener.accept_each(stopping, deal).await;
+        listener.accept_each(stopping, enqueue).await;
     }
 }
 
@@ -93,22 +93,22 @@ pub struct Connections {
     threads: Arc<Threads>,
     http2: Http2,
     counters: TrafficCounters,
-    /// Becomes true when the connections are to be closed. Each has a receiver until it has ended.
+    /// Becomes true when the connections are to be closed. Each connection holds a receiver until it has closed.
     closing: watch::Sender<bool>,
 }
 
 impl Connections {
-    /// On the current runtime. `counters` count the bytes of all connections.
+    /// Creates a server that runs connections on the current runtime. `counters` count the bytes of all connections.
     pub fn new(http2: Http2, counters: TrafficCounters) -> Connections {
         Connections { threads: Threads::new(1), http2, counters, closing: watch::Sender::new(false) }
     }
 
-    /// On these threads instead.
+    /// Runs the connections on `threads` instead of the current runtime.
     pub fn on(self, threads: Arc<Threads>) -> Connections {
         Connections { threads, ..self }
     }
 
-    /// Serves the connections of a queue until it ends, and then until they have ended.
+    /// Serves the connections of a queue until the queue closes. Then asks their clients to leave, and waits at most [`CLOSE_TIMEOUT`] for that.
     pub async fn serve<A: RequestHandler>(&self, mut queue: Queue<A>) {
         for key in 0.. {
             let Some(accepted) = queue.0.recv().await else { break };
@@ -133,17 +133,18 @@ async fn connect<A: RequestHandler>(
     counters: TrafficCounters,
     mut closing: watch::Receiver<bool>,
 ) {
-    let Accepted { connection, protocols, answer } = accepted;
+    let Accepted { connection, protocols, handler } = accepted;
     connection.limit_unsent(UNSENT_BYTES);
     let thread = executor_pool::current();
-    // Boxed, so that its memory is freed afterwards.
+    // The handshake's future is boxed, so that its memory is freed while the connection lives on.
     let handshake = Box::pin(async {
         let failed = |error| tracing::warn!(%error, "failed to set up an accepted connection");
         let (socket, acceptor) = connection.into_tokio().map_err(failed).ok()?;
         let accept = async {
+            // Until the server is ready, only clients that are not ordinary gRPC clients get a handshake (see `early`).
             let early = tokio::select! {
                 biased;
-                ended = early::end(&answer, protocols) => ended.ok().map(|()| None)?,
+                ended = early::wait_until_ready(&handler, protocols) => ended.ok().map(|()| None)?,
                 early = acceptor.for_early_client(&socket) => Some(early.ok()?),
             };
             early.unwrap_or(acceptor).accept(socket).await.map_err(|rejection| rejection.log(REJECTED)).ok()
@@ -164,15 +165,15 @@ async fn connect<A: RequestHandler>(
         ),
         context: None,
     };
-    client.context = answer.connected(&client, stream.certificate_end());
+    client.context = handler.connected(&client, stream.certificate_end());
     let client = Arc::new(client);
-    // As in etcd, where another server of Go has the connections with TLS and does not limit pings.
+    // etcd serves TLS connections on a mixed port with Go's `net/http`, which does not limit pings. So there is no limit here either.
     if client.is_secure && protocols != Protocols::Grpc {
         settings.keepalive_min_time = Duration::ZERO;
     }
-    let socket = Counted::new(stream, counters, client.connection.clone(), answer.budget())
+    let socket = Counted::new(stream, counters, client.connection.clone(), handler.budget())
         .following(thread, Stream::reregister);
-    if let Err(error) = serve(socket, settings, answer, client, protocols, closing).await {
+    if let Err(error) = serve(socket, settings, handler, client, protocols, closing).await {
         tracing::debug!(%error, "connection ended");
     }
 }
@@ -181,12 +182,12 @@ async fn connect<A: RequestHandler>(
 async fn serve(
     socket: Counted<Stream>,
     settings: Http2,
-    answer: impl RequestHandler,
+    handler: impl RequestHandler,
     client: Arc<Client>,
     protocols: Protocols,
     mut closing: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    // An error means that the thread serves no more connections either.
+    // `wait_for` fails only if `Connections` was dropped, which also means that the connection must close.
     let mut closing = std::pin::pin!(async { _ = closing.wait_for(|is_closing| *is_closing).await });
     let in_flight = InFlight::default();
     let mut socket = HeadTimeout::new(socket, in_flight.clone());
@@ -197,13 +198,14 @@ async fn serve(
     };
     if first == PREFACE && (client.is_secure || protocols != Protocols::Http) {
         let mut socket = socket.into_inner();
+        // False for a Cairn command that is served early, and on a port without gRPC. Neither is ever dismissed.
         let is_client = tokio::select! {
             biased;
-            ended = Box::pin(early::end(&answer, protocols)) => ended.map(|()| protocols != Protocols::Http)?,
+            ended = Box::pin(early::wait_until_ready(&handler, protocols)) => ended.map(|()| protocols != Protocols::Http)?,
             command = early::wait_for_command(&mut socket, &mut first) => command.map(|()| false)?,
             () = &mut closing => return Ok(()),
         };
-        let server = answer.clone();
+        let server = handler.clone();
         let closing = async {
             tokio::select! {
                 biased;
@@ -213,14 +215,14 @@ async fn serve(
         };
         let socket = CorrectedAuthority::new(Resumed::http2(first, socket));
         let socket = PingLimited::new(Coalesced::new(socket), settings.keepalive_min_time);
-        Box::pin(http2::serve(socket, settings, answer, client, protocols, closing)).await
+        Box::pin(http2::serve(socket, settings, handler, client, protocols, closing)).await
     } else if protocols == Protocols::Grpc {
         Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "the client does not use HTTP/2, which this gRPC port requires",
         ))
     } else {
-        Box::pin(http1::serve(first, socket, in_flight, answer, client, closing)).await
+        Box::pin(http1::serve(first, socket, in_flight, handler, client, closing)).await
     }
 }
 

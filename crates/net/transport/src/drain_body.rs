@@ -1,6 +1,6 @@
-//! Reads the rest of a request's body before the answer is sent, within limits.
+//! Reads the rest of a request's body before the response is sent, within limits.
 //!
-//! The system resets a connection that is closed with unread bytes, and the client may lose the answer.
+//! The system resets a connection that is closed with unread bytes, and the client may lose the response.
 
 use std::time::Duration;
 
@@ -12,16 +12,16 @@ use hyper::body::{Body, Bytes};
 /// The most bytes that are read (Go's figure).
 const MAX_BYTES: usize = 256 << 10;
 
-/// How long reading may take.
+/// How long reading may last.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Splits a request from its body, which a path may take.
+/// Splits a request from its body. The body is an `Option`, so that a handler that needs it can take it.
 pub fn split<B>(request: Request<B>) -> (Request<()>, Option<B>) {
     let (head, body) = request.into_parts();
     (Request::from_parts(head, ()), Some(body))
 }
 
-/// Reads a body that no path has taken, unless the client waits for permission to send it.
+/// Reads and discards a body that no handler has taken, unless the client has sent `Expect` and so waits for permission to send it.
 pub async fn drain<B>(request: &Request<()>, body: Option<B>)
 where
     B: Body<Data = Bytes> + Unpin,

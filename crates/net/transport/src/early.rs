@@ -1,7 +1,6 @@
-//! Keeps gRPC clients waiting while a server takes none ([`RequestHandler::takes_clients`]).
+//! Keeps gRPC clients waiting while the server is not ready for them ([`RequestHandler::takes_clients`]).
 //!
-//! A client with several endpoints uses each one that has sent HTTP/2's settings, and errors do not turn it away.
-//! So the settings are withheld, except from a command of Cairn. `tls` withholds its own handshake likewise.
+//! A gRPC client with several endpoints uses each one that has sent its HTTP/2 SETTINGS frame, even if all calls there fail. So an unready server withholds that frame. The exception is Cairn's own commands, which operators need for diagnosis, and which identify themselves by a special value of one setting. The crate `tls` withholds its handshake likewise.
 
 use std::io;
 use std::time::Duration;
@@ -20,24 +19,24 @@ const SETTING_LENGTH: usize = 6;
 /// The most bytes that a waiting client may send: twice the window that it has without the server's settings.
 const MAX_WAITING_BYTES: usize = 128 << 10;
 
-/// The time that a connection has to show that it is no gRPC client, at a server that dismisses those.
+/// While the server dismisses gRPC clients, a new connection has this long to show that it is not one.
 const DISMISSAL_DELAY: Duration = Duration::from_secs(3);
 
-/// Completes when a port serves all clients. A port without gRPC always does.
+/// Completes when the server is ready for gRPC clients, or at once for a port without gRPC.
 ///
 /// # Errors
-/// The server dismisses its clients. Some would wait for ever for a handshake, and never try their next endpoint.
-pub(crate) async fn end(answer: &impl RequestHandler, protocols: Protocols) -> io::Result<()> {
+/// The server dismisses its clients, so the connection must be closed. Otherwise some clients would wait forever for a handshake, and never try their next endpoint.
+pub(crate) async fn wait_until_ready(handler: &impl RequestHandler, protocols: Protocols) -> io::Result<()> {
     if protocols == Protocols::Http {
         return Ok(());
     }
     let dismissed = async {
-        answer.dismisses_clients().await;
+        handler.dismisses_clients().await;
         tokio::time::sleep(DISMISSAL_DELAY).await;
     };
     tokio::select! {
         biased;
-        () = answer.takes_clients() => Ok(()),
+        () = handler.takes_clients() => Ok(()),
         () = dismissed => Err(io::Error::other("the server takes no gRPC clients")),
     }
 }

@@ -77,8 +77,8 @@ impl Frames {
 /// Finds the frames of a client, which begin after the preface. A client without preface speaks HTTP/1.1 and has no frames.
 #[derive(Debug, Default)]
 pub(crate) struct ClientFrames {
-    /// Bytes of the preface that have arrived.
-    greeted: usize,
+    /// The number of bytes of the preface that have arrived.
+    preface_bytes: usize,
     is_http1: bool,
     frames: Frames,
 }
@@ -89,13 +89,13 @@ impl ClientFrames {
         if self.is_http1 {
             return;
         }
-        let expected = &PREFACE[self.greeted..];
+        let expected = &PREFACE[self.preface_bytes..];
         let common = expected.len().min(bytes.len());
         if bytes[..common] != expected[..common] {
             self.is_http1 = true;
             return;
         }
-        self.greeted += common;
+        self.preface_bytes += common;
         self.frames.scan(&bytes[common..], |head, payload| {
             each(head, payload.start + common..payload.end + common);
         });

@@ -1,6 +1,6 @@
 //! Reads any bytes as the heads of HTTP/2 requests, for the fuzz target and for the test that replays its corpus.
 //!
-//! h2's decoder of HPACK is the second implementation.
+//! The checks compare this crate's HPACK parsing and its correction of `:authority` with h2's decoder.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -16,7 +16,7 @@ use crate::huffman;
 const END_HEADERS: u8 = 4;
 const CONTINUATION: u8 = 9;
 
-/// The first byte is the size of reads. Each frame follows as its flags, one byte of length, and its payload.
+/// Runs one fuzz input. Its first byte selects the size of reads. Each frame follows as its flags, one byte of length, and its payload.
 ///
 /// # Panics
 /// If the correction changes a request that h2 accepts anyway, or leaves an authority that h2 refuses.
@@ -53,7 +53,7 @@ fn check_text(text: &[u8], size: usize) {
 
     let encoded = huffman::encode(text);
     assert_eq!(huffman::decode(&encoded).as_deref(), Some(text));
-    // Clients use the code only where it is no longer, and take the empty authority from the static table.
+    // Test only what real clients send: Huffman coding only where it is not longer than the text, and no literal empty authority.
     for (flag, value) in [(0, text), (0x80, &encoded)] {
         if (1..=text.len()).contains(&value.len()) {
             // The second request refers to the authority of the first.

@@ -22,7 +22,7 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
         request: GrpcRequest,
     ) -> impl Future<Output = Reply> + Send + 'static + use<Self>;
 
-    /// Serves any other request. Takes the body if the path needs it.
+    /// Serves an HTTP request that is not a gRPC call. The handler takes `body` out of its `Option` if it needs it.
     fn page(
         &self,
         client: &Client,
@@ -40,7 +40,7 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
         None
     }
 
-    /// The budget that counts short responses while their client does not read them, and decides when it has stalled.
+    /// The budget that counts short responses while their client does not read them, and decides when that client has stalled.
     fn budget(&self) -> Option<Budget> {
         None
     }
@@ -50,7 +50,7 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
         std::future::ready(())
     }
 
-    /// Completes when gRPC clients must leave, as if the server had stopped. It takes none meanwhile.
+    /// Completes when gRPC clients must disconnect, as if the server had stopped. The server accepts no new ones meanwhile.
     fn dismisses_clients(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
@@ -58,13 +58,13 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
 
 /// The request of a gRPC call.
 pub struct GrpcRequest {
-    /// Calls of one connection with the same path and metadata share it.
+    /// The path and the metadata. Calls of one connection share one head if theirs are equal.
     pub head: Arc<RequestHead>,
-    /// Its messages, with gRPC's framing.
+    /// The request's messages, with gRPC's framing.
     pub body: RequestBody,
-    /// When it arrived.
+    /// When the request arrived.
     pub began: Instant,
-    /// When its client stops waiting.
+    /// When the client stops waiting for the response.
     pub deadline: Option<Instant>,
     /// Whether the budget has no room for the responses that this client has not read. A unary call must be refused then.
     pub is_backlogged: bool,
@@ -87,13 +87,13 @@ impl From<Response<Body>> for Reply {
 /// The client of a connection.
 #[derive(Clone, Debug)]
 pub struct Client {
-    /// Its address; none on a Unix socket.
+    /// The client's address; `None` on a Unix socket.
     pub remote: Option<SocketAddr>,
     /// Whether the connection has TLS.
     pub is_secure: bool,
-    /// The common name in its certificate, empty if it has none. None without a certificate.
+    /// The common name in the client's certificate, which may be empty. `None` without a certificate.
     pub common_name: Option<String>,
-    /// Its account in a memory budget.
+    /// The connection's account in the memory budget.
     pub connection: admission::Connection,
     /// What the handler keeps for as long as the connection is open.
     pub context: Option<Arc<dyn Any + Send + Sync>>,
@@ -106,13 +106,13 @@ pub enum Protocols {
     All,
     /// gRPC alone.
     Grpc,
-    /// HTTP without gRPC. As in etcd, HTTP/2 takes TLS there.
+    /// HTTP without gRPC. As in etcd, such a port serves HTTP/2 only over TLS.
     Http,
 }
 
 /// Serves a request that is not a gRPC call.
 pub(crate) async fn page(
-    answer: impl RequestHandler,
+    handler: impl RequestHandler,
     client: Arc<Client>,
     protocols: Protocols,
     request: Request<RequestBody>,
@@ -120,13 +120,13 @@ pub(crate) async fn page(
     let (mut request, mut body) = drain_body::split(request);
     let response = match protocols {
         Protocols::Grpc => not_grpc(&request),
-        Protocols::All | Protocols::Http => answer.page(&client, &mut request, &mut body).await,
+        Protocols::All | Protocols::Http => handler.page(&client, &mut request, &mut body).await,
     };
     drain_body::drain(&request, body).await;
     response
 }
 
-/// The response of a port for gRPC alone to other requests.
+/// The response of a gRPC-only port to a request that is not a gRPC call.
 fn not_grpc<B>(request: &Request<B>) -> Response<Body> {
     let kind = request.headers().get(http::header::CONTENT_TYPE).map(http::HeaderValue::as_bytes);
     let kind = String::from_utf8_lossy(kind.unwrap_or_default());

@@ -6,9 +6,7 @@
 //! each head after its first byte. As in etcd, a connection may be idle between requests for any time. TCP's keep-alive
 //! finds machines that have vanished (`tls/listener.rs`).
 //!
-//! Some clients, such as `nc` and the probes of load balancers, close their side of the connection right after the request.
-//! hyper then drops the request, since the client may have gone. That cannot be told apart, so the request has [`GRACE`] to
-//! be answered, unless its result would be harmful without a client ([`OpenRequest::cancel_on_close`]).
+//! Some clients, such as `nc` and the probes of load balancers, close their side of the connection right after the request. hyper then drops the request, since that looks the same as a client that has disconnected. So this layer hides the close for [`GRACE`], unless the request would be harmful without a client ([`OpenRequest::cancel_on_close`]).
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -25,21 +23,21 @@ use tonic::body::Body;
 /// The time for the first bytes, and for the head of each request over HTTP/1.1.
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// The time to answer a request after the client has closed its side.
+/// The time to respond to a request after the client has closed its side.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// The requests of a connection that are being answered. The service updates it, and the connection reads it.
+/// The requests of a connection that are being served. The service updates it, and the connection reads it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct InFlight(Arc<Requests>);
 
 #[derive(Debug, Default)]
 struct Requests {
     count: AtomicUsize,
-    /// Whether the current one gets no [`GRACE`].
+    /// Whether the current request gets no [`GRACE`].
     cancels_on_close: AtomicBool,
 }
 
-/// A request that is being answered, until this is dropped.
+/// A guard that counts a request as being served until it is dropped.
 #[derive(Debug)]
 pub struct OpenRequest(InFlight);
 
@@ -51,7 +49,7 @@ impl InFlight {
         OpenRequest(self.clone())
     }
 
-    /// Counts a request, also in its extensions.
+    /// Like [`InFlight::begin`], and stores the guard in the request's extensions, where its handler can find it.
     pub(crate) fn begin_request<B>(&self, request: &mut http::Request<B>) -> Arc<OpenRequest> {
         let in_flight = Arc::new(self.begin());
         request.extensions_mut().insert(Arc::clone(&in_flight));
@@ -76,12 +74,12 @@ impl Drop for OpenRequest {
     }
 }
 
-/// Counts a request until the body of its answer is sent.
+/// Counts a request until the body of its response is sent.
 pub(crate) fn hold(response: http::Response<Body>, request: Arc<OpenRequest>) -> http::Response<Body> {
     response.map(|body| Body::new(ResponseBody { body, request }))
 }
 
-/// The body of an answer, with its request.
+/// The body of a response, with its request.
 struct ResponseBody<B> {
     body: B,
     #[expect(dead_code, reason = "it counts until it is dropped")]
@@ -134,7 +132,7 @@ impl<T> HeadTimeout<T> {
         }
     }
 
-    /// Stops the timer after a write: that is an answer, so the head of its request has arrived.
+    /// Stops the timer after a write: a write is a response, so the head of its request has arrived.
     fn sent(&mut self, written: &Poll<io::Result<usize>>) {
         if matches!(written, Poll::Ready(Ok(_))) {
             self.timer = None;
@@ -270,7 +268,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_half_closed_connection_is_answered_and_a_closed_one_ends() {
+    async fn a_half_closed_connection_gets_its_response_before_closing() {
         let (mut far, mut near, in_flight) = connected();
         far.write_all(b"GET").await.unwrap();
         far.shutdown().await.unwrap();

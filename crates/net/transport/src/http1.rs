@@ -30,7 +30,7 @@ pub(crate) async fn serve(
     first: Vec<u8>,
     socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     in_flight: InFlight,
-    answer: impl RequestHandler,
+    handler: impl RequestHandler,
     client: Arc<Client>,
     closing: impl Future<Output = ()>,
 ) -> io::Result<()> {
@@ -44,7 +44,7 @@ pub(crate) async fn serve(
         let (open, is_long) =
             (in_flight.begin_request(&mut request), head_bytes(request.uri(), request.headers()) > MAX_READ);
         let page = handler::page(
-            answer.clone(),
+            handler.clone(),
             Arc::clone(&client),
             Protocols::Http,
             request.map(RequestBody::http1),
@@ -70,7 +70,7 @@ pub(crate) async fn serve(
     connection.await.map_err(io::Error::other)
 }
 
-/// The head that accepts a WebSocket, with the spelling of etcd and RFC 6455, which hyper cannot write. Its length stays the same.
+/// If `piece` is the response head that accepts a WebSocket, returns it with `Sec-WebSocket-` spelled as in etcd and RFC 6455. hyper cannot write that spelling. The length stays the same.
 fn respelled_upgrade(piece: &[u8]) -> Option<String> {
     let head = str::from_utf8(piece.starts_with(b"HTTP/1.1 101 ").then_some(piece)?).ok()?;
     Some(head.replace("\r\nSec-Websocket-", "\r\nSec-WebSocket-"))

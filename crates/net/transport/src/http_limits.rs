@@ -1,35 +1,33 @@
 //! The limits of the libraries that a client can reach.
 //!
-//! Exceeding many of them costs the whole connection with all its watches, so each is set on purpose. The table has all, with
-//! the library's default and with the limit in Go's servers, which etcd uses: `grpc` for its gRPC server, `net` for
-//! `net/http`.
+//! For many of these limits, exceeding them closes the whole connection with all its watches, so each is set on purpose. The table lists each with the library's default, Cairn's value, and the limit in etcd: `grpc` is Go's gRPC server, and `net` is `net/http`.
 //!
 //! | limit | default | here | etcd |
 //! |---|---|---|---|
-//! | h2: calls that are cancelled before they are taken up, at a time | 20 | `PENDING_RESETS` | grpc: none |
-//! | h2: frames that were answered by a reset since the connection began | 1,024 | `ERROR_RESETS` | grpc: none |
+//! | h2: calls that are cancelled before they are accepted, at a time | 20 | `PENDING_RESETS` | grpc: none |
+//! | h2: frames that caused a reset since the connection began | 1,024 | `ERROR_RESETS` | grpc: none |
 //! | h2: metadata of a call, bytes | 16 KiB | `METADATA` | grpc: 16 MiB, net: 1 MiB |
-//! | h2: headers of different names | 24,576 | as it is | none |
-//! | h2: frames of one head | by the size of metadata | as it is | by that, too |
-//! | h2: what was sent of a stream, of all, and not read yet | 1 MiB, 1 MiB | `Budget::window_of`, `CONNECTION_WINDOW` | 64 KiB and more |
+//! | h2: headers of different names | 24,576 | the default | none |
+//! | h2: frames of one head | by the size of metadata | the default | by the size of metadata |
+//! | h2: unread bytes of one stream, and of all streams | 1 MiB, 1 MiB | `Budget::window_of`, `CONNECTION_WINDOW` | 64 KiB and more |
 //! | h2: frames below 256 bytes that wait | half a window, each as 256 | those that arrive together are joined (`join_frames`) | none |
-//! | h2: empty frames since the connection began | 100 | left out, unless nothing else comes (`join_frames`) | none |
+//! | h2: empty frames since the connection began | 100 | dropped, up to 100 in a row (`join_frames`) | none |
 //! | h2: length of a frame | 16 KiB | the same | 16 KiB |
 //! | h2: size of the table of headers | 4 KiB | the same | 4 KiB |
-//! | h2: streams that are remembered once they were reset | twice the streams at a time, for 5 s | `REMEMBERED_RESETS`; later frames of others count above | none |
-//! | h2: an answer that waits for the client, bytes of a stream | 400 KiB | `SEND_BUFFER` | 64 KiB |
+//! | h2: streams that are remembered once they were reset | twice the streams at a time, for 5 s | `REMEMBERED_RESETS`; a frame for a forgotten stream counts toward `ERROR_RESETS` | none |
+//! | h2: a response that waits for the client, bytes of a stream | 400 KiB | `SEND_BUFFER` | 64 KiB |
 //! | h2: short responses that wait for the client | any | the memory budget (`http2/response.rs`) | none |
 //! | h2: streams at a time | any | `--max-concurrent-streams` | the same |
 //! | h2: pings to a silent client | none | `--grpc-keepalive-interval`, `-timeout` | the same |
 //! | h2: pings of a client | any | `keepalive_limits`, by `--grpc-keepalive-min-time` | grpc: the same, net: any |
 //! | h2: the authority of a request | a host's name | any, by `authority` | any |
-//! | hyper: time for a head over HTTP/1.1, with what comes before it | 30 s | `head_timeout` | net: 5 min, without |
+//! | hyper: time for a head over HTTP/1.1, including the idle time before it | 30 s | `head_timeout` | net: 5 min, excluding idle time |
 //! | hyper: headers over HTTP/1.1 | 100 | `HEADERS` | any number |
 //! | hyper: a head over HTTP/1.1, bytes | 400 KiB | `HEAD`; above 16 KiB the connection ends after the response | 1 MiB |
 //! | gRPC: a message of a client | 4 MiB | `--max-request-bytes` and 512 KiB (`grpc/services.rs`) | the same |
-//! | tonic: deadlines | ignored | `calls/deadline.rs` | kept |
+//! | tonic: deadlines | ignored | `calls/deadline.rs` | enforced |
 //! | rustls: time for a handshake | any | 10 s (`tls/server.rs`) | grpc: 2 min, net: 5 min |
-//! | rustls: a message of a handshake, such as a chain of certificates | 64 KiB | as it is | 256 KiB |
+//! | rustls: a message of a handshake, such as a chain of certificates | 64 KiB | the default | 256 KiB |
 //! | rustls: a session that is resumed | allowed | allowed, and checked again (`tls/tickets.rs`) | allowed |
 //! | rustls: records of a TLS 1.2 connection with AES-GCM | 2^24 | any (`tls/record_limit.rs`) | any |
 //! | system: connections that wait to be accepted | | 4,096 (`listen`) | the same |
@@ -41,23 +39,19 @@ use serde::Deserialize;
 
 use crate::frames::MAX_FRAME_SIZE;
 
-/// If this process pauses, a client may time out and cancel all its calls, and the resets are read at once. Each costs some
-/// two kilobytes until then.
+/// The most calls that a client may cancel before they are accepted. If this process pauses, a client may time out and cancel all its calls, and the resets are then read together. Each costs about two kilobytes until then.
 const PENDING_RESETS: usize = 10_000;
 
-/// Frames for streams that have ended are harmless, but add up over months. Each reset that the client does not read costs
-/// some hundred bytes.
+/// The most resets that the server sends for stray frames before it closes the connection. Frames for closed streams are harmless, but add up over months. Each reset that the client does not read costs some hundred bytes.
 const ERROR_RESETS: usize = 100_000;
 
-/// No budget counts these, and each costs some hundred bytes.
+/// The most reset streams that h2 remembers. The number is small because no budget counts them, and each costs some hundred bytes.
 pub(crate) const REMEMBERED_RESETS: usize = 50;
 
-/// Metadata hold tokens, traces and what proxies add.
+/// The most bytes of a call's metadata, which hold tokens, traces and what proxies add.
 const METADATA: u32 = 16 << 20;
 
-/// The bytes that a client may send on all streams before they are read. It grows by what requests hold while they wait for the
-/// memory budget, so they never block others. h2 closes a connection if small frames that wait make up half of this window, so it
-/// has room for 130,000 that come one by one while nothing is read.
+/// The bytes that a client may send on all streams before they are read. The window grows by the bytes of requests that wait for the memory budget, so those never block other streams. h2 closes a connection if small unread frames make up half of this window. This size allows 130,000 such frames that arrive one by one while nothing is read.
 pub(crate) const CONNECTION_WINDOW: u32 = 64 << 20;
 
 /// The bytes of a stream that are encoded before the client has room for them.
@@ -79,7 +73,7 @@ pub struct Http2 {
     /// `--grpc-keepalive-interval`: the idle time after which a client is pinged; zero for never.
     #[serde(rename = "grpc-keepalive-interval")]
     pub keepalive_interval: Duration,
-    /// `--grpc-keepalive-timeout`: the time to answer a ping.
+    /// `--grpc-keepalive-timeout`: the time that a client has to acknowledge a ping.
     #[serde(rename = "grpc-keepalive-timeout")]
     pub keepalive_timeout: Duration,
 }

@@ -3,7 +3,7 @@
 //! The code is canonical: codes of one length follow each other in the order of their bytes, and the first one follows
 //! the last of the previous length. So the lengths define it.
 //!
-//! `httlib-huffman` has this code too, and no change since 2021. Other crates decode whole heads.
+//! No library is used: `httlib-huffman` has not changed since 2021, and other crates decode only whole header blocks.
 
 /// The number of bits of each byte's code.
 const LENGTHS: [u8; 256] = [
@@ -54,7 +54,7 @@ pub(crate) const fn length(byte: u8) -> usize {
 /// Decodes a text; none if it is malformed.
 pub(crate) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(encoded.len() * 8 / 5);
-    // The code so far and its length, and for that length the first code and the index of its byte.
+    // `code` and `length` are the bits read of the current symbol. `first` is the first code of that length, and `at` is the index of its byte in `TABLE.bytes`.
     let (mut code, mut length, mut first, mut at) = (0_u32, 0, 0_u32, 0_u32);
     for bit in encoded.iter().flat_map(|byte| (0..8).rev().map(move |shift| byte >> shift & 1)) {
         code = code << 1 | u32::from(bit);
@@ -78,21 +78,22 @@ pub(crate) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
 
 /// Encodes a text.
 pub(crate) fn encode(text: &[u8]) -> Vec<u8> {
-    let (mut encoded, mut waits, mut bits) = (Vec::with_capacity(text.len()), 0_u64, 0);
+    let (mut encoded, mut pending, mut bits) = (Vec::with_capacity(text.len()), 0_u64, 0);
     for byte in text {
         bits += length(*byte);
-        waits = waits << length(*byte) | u64::from(code(*byte));
+        pending = pending << length(*byte) | u64::from(code(*byte));
         while bits >= 8 {
             bits -= 8;
-            encoded.push((waits >> bits) as u8);
+            encoded.push((pending >> bits) as u8);
         }
     }
     if bits > 0 {
-        encoded.push((waits << (8 - bits)) as u8 | 0xff >> bits);
+        encoded.push((pending << (8 - bits)) as u8 | 0xff >> bits);
     }
     encoded
 }
 
+/// The Huffman code of a byte, in the lowest bits.
 fn code(byte: u8) -> u32 {
     let (mut first, mut at) = (0, 0);
     for shorter in &TABLE.counts[..length(byte)] {
@@ -111,7 +112,7 @@ mod tests {
 
     /// RFC 7541, appendices B and C.4.
     #[test]
-    fn texts_are_written_as_by_the_standard() {
+    fn encoding_matches_the_examples_of_rfc_7541() {
         let codes =
             [(b'0', 0), (b'a', 3), (b' ', 0x14), (b'z', 0x7b), (b'#', 0xffa), (0, 0x1ff8), (22, 0x3fff_fffe)];
         for (byte, expected) in codes {

@@ -12,10 +12,10 @@ use std::ops::Range;
 
 use crate::frames::{DATA, END_STREAM, HEAD_LENGTH, Head, MAX_FRAME_SIZE};
 
-/// Longer payloads do not count for h2.
+/// h2 counts a frame as small if its payload has fewer bytes than this.
 const SMALL: usize = 256;
 
-/// Empty frames in a row that are left out. h2 closes a connection after a hundred, however long it has lasted.
+/// The most consecutive empty frames that are dropped. They are dropped because h2 closes a connection after a hundred in total, however long it has lasted.
 const MAX_EMPTY: usize = 100;
 
 /// A small frame that has arrived as a whole.
@@ -35,12 +35,12 @@ impl Small {
 /// Joins the frames of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct Joiner {
-    /// Empty frames since the last other one.
+    /// The number of empty DATA frames since the last non-empty one.
     empty: usize,
 }
 
 impl Joiner {
-    /// The frame if it can be joined with others: DATA without padding, whose header and payload are in the same bytes.
+    /// Returns the frame if it can be joined with others: a small DATA frame without padding, whose header and payload arrived in the same read.
     pub(crate) fn find(&mut self, head: Head, payload: &Range<usize>) -> Option<Small> {
         if head.kind != DATA {
             return None;
@@ -57,7 +57,7 @@ impl Joiner {
 
     /// Joins the `frames` in `bytes`, which are in their order there. Returns how many bytes are left.
     pub(crate) fn join(&mut self, bytes: &mut [u8], frames: &mut [Small]) -> usize {
-        // What is before `from` was moved to the bytes before `to`.
+        // The buffer is compacted in place: `from` is the read position, and `to` is the write position.
         let (mut from, mut to) = (0, 0);
         for run in frames.chunk_by_mut(|one, next| one.payload.end == next.start()) {
             let (start, end) = (run[0].start(), run[run.len() - 1].payload.end);
@@ -76,12 +76,12 @@ impl Joiner {
         to + bytes.len() - from
     }
 
-    /// The joined frames of a run in which one follows the other. The order among streams has no meaning.
+    /// Encodes a run of adjacent small frames as few frames for each stream. The order among streams has no meaning.
     fn joined(&mut self, bytes: &[u8], run: &mut [Small]) -> Vec<u8> {
         let mut joined = Vec::with_capacity(run[run.len() - 1].payload.end - run[0].start());
         run.sort_by_key(|frame| frame.stream);
         for stream in run.chunk_by(|one, next| one.stream == next.stream) {
-            // A frame behind the last one is an error, which h2 reports.
+            // Do not join across END_STREAM: a frame after it is an error, which h2 must see and report.
             for frames in stream.split_inclusive(|frame| frame.is_last) {
                 let is_last = frames.last().is_some_and(|frame| frame.is_last);
                 let mut payload = Vec::new();
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_joined_frame_is_no_longer_than_the_longest() {
+    fn a_joined_frame_respects_the_maximum_frame_size() {
         let joined = join(&mut Joiner::default(), &vec![data(1, &[5; 200]); 100]);
         let mut lengths = Vec::new();
         Frames::default().scan(&joined, |head, _| lengths.push(head.length));
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_frames_are_left_out_unless_nothing_else_comes() {
+    fn empty_frames_are_dropped_up_to_a_limit() {
         let mut joiner = Joiner::default();
         for _ in 0..10 * MAX_EMPTY {
             assert_eq!(join(&mut joiner, &[data(1, b"")]), b"");

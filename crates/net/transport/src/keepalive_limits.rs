@@ -1,11 +1,11 @@
 //! Closes connections that ping too often, by the rules of Go's gRPC server, which are etcd's.
 //!
-//! h2 does not report the pings that it answers. So this layer below it reads the headers of all frames. It
+//! h2 does not report the pings that it acknowledges. So this layer below it reads the headers of all frames. It
 //! changes no bytes, and sends a frame of its own between two others when it closes a connection.
 //!
 //! A ping is a strike if it comes within `--grpc-keepalive-min-time` of the one before. Data from the server reset the count,
 //! since libraries measure bandwidth by pings. After the third strike the client gets `too_many_pings`, and the connection
-//! ends. etcd also counts pings within two hours of each other while there is no call. That would cost idle clients with
+//! is closed. etcd also counts pings within two hours of each other while there is no call. That would cost idle clients with
 //! keep-alive their connections for no gain, so here the same time applies with and without calls.
 
 use std::io;
@@ -20,7 +20,7 @@ use crate::frames::{ClientFrames, DATA, Frames, GOAWAY, HEADERS, Head, PING};
 /// The most strikes without a consequence (Go's figure).
 const MAX_STRIKES: u32 = 2;
 
-/// The flag of a PING that is an answer.
+/// The flag of a PING that is an acknowledgment.
 const ACK: u8 = 1;
 const ENHANCE_YOUR_CALM: u32 = 11;
 
@@ -67,7 +67,7 @@ pub(crate) struct PingLimited<T> {
     pings: Option<PingCounter>,
     inward: ClientFrames,
     outward: Frames,
-    /// The rest of the last frame, once the connection is to be closed.
+    /// Set once the connection is to be closed: the bytes of the GOAWAY frame that are still unsent.
     goaway: Option<Vec<u8>>,
 }
 
@@ -100,7 +100,7 @@ impl<T> PingLimited<T> {
         self.inward.scan(bytes, |head, _| pings.received(head));
         if pings.is_over_limit() {
             let mut goaway = Vec::new();
-            // It cannot be sent in the middle of another frame.
+            // The GOAWAY cannot be sent in the middle of another frame. In that case the connection closes without it.
             if self.outward.is_between() {
                 let words = b"too_many_pings";
                 goaway.extend([0, 0, 8 + words.len() as u8, GOAWAY, 0, 0, 0, 0, 0]);
@@ -114,7 +114,7 @@ impl<T> PingLimited<T> {
 }
 
 impl<T: AsyncWrite + Unpin> PingLimited<T> {
-    /// Sends the last frame, and ends the connection.
+    /// Sends the GOAWAY frame, and closes the connection.
     fn close(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Some(goaway) = &mut self.goaway else { return Poll::Ready(Ok(())) };
         while !goaway.is_empty() {
@@ -293,7 +293,7 @@ mod tests {
             assert!(arrives(&mut client, &mut server, &ping()).await);
             server.write_all(&frame(DATA, 0, 1, b"data")).await.unwrap();
         }
-        // Answers to pings are no pings.
+        // Acknowledgments do not count as pings.
         for _ in 0..20 {
             assert!(arrives(&mut client, &mut server, &frame(PING, 1, 0, &[7; 8])).await);
         }

@@ -1,4 +1,4 @@
-//! Decides whether the client of a watch stream is behind, and so gets batches.
+//! Decides whether the client of a watch stream is behind. Such a stream gets its events in batches.
 //!
 //! A long queue alone proves nothing, since a burst of writes makes one for every client. The client is behind once the connection
 //! has also made that queue wait. It then stays behind for as long as events keep coming fast. Otherwise single responses would fill
@@ -8,23 +8,23 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// So many responses may wait without any effect, as in etcd.
+/// Up to this many queued responses never make a stream count as behind, as in etcd.
 const BACKLOG: usize = 128;
 
-/// How long the connection may keep a longer queue waiting.
-const PATIENCE: Duration = Duration::from_millis(25);
+/// A stream is behind once the connection has delayed a queue of more than [`BACKLOG`] responses for this long in total.
+const MAX_DELAY: Duration = Duration::from_millis(25);
 
-/// A shorter pause between two responses is the time that the transport needs for its own work.
+/// A pause between two responses that is shorter than this is the transport's own work, and does not count as a wait.
 const SHORTEST_WAIT: Duration = Duration::from_micros(200);
 
-/// For how long a stream that is behind collects events once it has sent all.
+/// For how long a stream that is behind collects events after it has emptied its queue.
 const GATHERING: Duration = Duration::from_millis(10);
 
-/// How one stream's client takes its responses.
+/// Tracks how fast the client of one stream reads its responses.
 #[derive(Debug, Default)]
 pub struct Lag {
     /// When the connection was given the last response.
-    given_at: Option<Instant>,
+    responded_at: Option<Instant>,
     /// The waits for the connection since the queue was last short.
     waited: Duration,
     is_behind: bool,
@@ -36,19 +36,19 @@ impl Lag {
         self.is_behind
     }
 
-    /// The stream has made a response.
-    pub fn given(&mut self) {
-        self.given_at = Some(Instant::now());
+    /// Records that the stream has handed a response to the connection.
+    pub fn responded(&mut self) {
+        self.responded_at = Some(Instant::now());
     }
 
-    /// The connection asks for the next response. If that exists already, no call of [`Lag::given`] is needed.
-    pub fn asked(&mut self) {
+    /// Records that the connection polls for the next response. If that response is ready at once, no call of [`Lag::responded`] is needed.
+    pub fn polled(&mut self) {
         let now = Instant::now();
-        let pause = self.given_at.replace(now).map_or(Duration::ZERO, |given| now - given);
+        let pause = self.responded_at.replace(now).map_or(Duration::ZERO, |responded| now - responded);
         self.waited += if pause < SHORTEST_WAIT { Duration::ZERO } else { pause };
     }
 
-    /// Call it before responses are made. `waiting` counts those in the queue. True if the stream has just fallen behind.
+    /// Returns true if the stream has just fallen behind. Call it before responses are built. `waiting` returns the length of the queue.
     pub fn falls_behind(&mut self, waiting: impl FnOnce() -> usize) -> bool {
         if self.is_behind || self.waited.is_zero() {
             return false;
@@ -56,16 +56,16 @@ impl Lag {
         if waiting() <= BACKLOG {
             self.waited = Duration::ZERO;
         }
-        self.is_behind = self.waited >= PATIENCE;
+        self.is_behind = self.waited >= MAX_DELAY;
         self.is_behind
     }
 
-    /// Lets events collect. Call it when a stream that is behind has sent all, and then [`Lag::gathered`].
+    /// Sleeps while events collect. Call it when a stream that is behind has emptied its queue, and then call [`Lag::gathered`].
     pub async fn gather() {
         tokio::time::sleep(GATHERING).await;
     }
 
-    /// The stream keeps up again if few responses have collected.
+    /// Marks the stream as no longer behind if only few responses (`waiting`) have collected.
     pub fn gathered(&mut self, waiting: usize) {
         if waiting <= BACKLOG {
             *self = Lag::default();
@@ -89,9 +89,9 @@ mod tests {
         ] {
             let mut lag = Lag::default();
             for (pause, waiting) in pauses.iter().zip(queue.iter().cycle()) {
-                lag.given();
+                lag.responded();
                 tokio::time::advance(Duration::from_micros(*pause)).await;
-                lag.asked();
+                lag.polled();
                 lag.falls_behind(|| *waiting);
                 // Waiting for events is no wait for the connection.
                 tokio::time::advance(Duration::from_secs(1)).await;

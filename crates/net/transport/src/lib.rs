@@ -1,13 +1,14 @@
-//! Ports: connections from accept to close, and what every server does for a request, whoever answers it.
+//! The server side of HTTP and gRPC connections, from accept to close, for members and proxies alike.
 //!
-//! **Problem.** Clients are slow, odd or have much to say: a half-sent request must not hold a connection for ever, and a limit must
-//! not end a connection with all its watches without need.
+//! **Problem.** Clients can be slow, malformed or very busy. A half-sent request must not hold a connection forever, and a limit must not needlessly close a connection with all its watches.
 //!
 //! **Idea.** All ports share one server, whose limits are in one table ([`http_limits`]). A member and a proxy differ only in
 //! their [`RequestHandler`].
 //!
+//! A *call* is a gRPC request, and a *page* is the response to any other HTTP request. A *head* is the method, path and headers of a request. The *budget* is the memory budget of the crate `admission`. A *window* is an HTTP/2 flow-control window, and h2 is the HTTP/2 library.
+//!
 //! ```text
-//! Port -> Dealer: accepts -> Queue -> Connections: a task for each, on the threads of `executor-pool`:
+//! Port -> QueueSender: accepts -> Queue -> Connections: a task for each, on the threads of `executor-pool`:
 //!   handshake -> http2 or http1 -> RequestHandler::call or RequestHandler::page
 //! ```
 //!
@@ -15,7 +16,7 @@
 //! |---|---|
 //! | `listen` | binds sockets |
 //! | `connections` | accepts connections, and finds their version of HTTP |
-//! | `early` | keeps gRPC clients waiting while a server takes none |
+//! | `early` | keeps gRPC clients waiting while a server is not ready for them |
 //! | `http2` | HTTP/2, with h2: one task runs all calls of a connection |
 //! | `http1`, `long_chunk` | HTTP/1.1, with hyper, and chunks that are longer than a frame of the body |
 //! | `handler` | the interface to the server that responds |
@@ -26,13 +27,13 @@
 //! | `lag` | whether the client of a watch stream is behind |
 //! | `calls` | gRPC calls: deadlines, counts, log |
 //! | `profile`, `thread_times` | `/debug/pprof/` |
-//! | `drain_body` | reads bodies that no path needs |
+//! | `drain_body` | reads request bodies that the handler has left unread |
 //!
 //! Layers, from the socket to h2:
 //!
 //! | module | contents |
 //! |---|---|
-//! | `authority`, `huffman` | corrects authorities that h2 refuses |
+//! | `authority`, `huffman` | corrects `:authority` headers that h2 refuses |
 //! | `join_frames` | joins small frames, for which h2 closes a connection |
 //! | `coalesce` | gathers small writes |
 //! | `keepalive_limits` | closes connections that ping too often; `frames` parses HTTP/2 frames |
@@ -63,7 +64,7 @@ mod thread_times;
 mod traffic;
 mod upload;
 
-pub use connections::{Connections, Dealer, Port, Queue, queue};
+pub use connections::{Connections, QueueSender, Port, Queue, queue};
 pub use handler::{Client, GrpcRequest, Protocols, Reply, RequestHandler};
 pub use head_timeout::OpenRequest;
 pub use http_limits::Http2;

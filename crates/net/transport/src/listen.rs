@@ -5,8 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// Connections that may wait to be accepted, as in Go. The system may allow fewer (`net.core.somaxconn`). Those of further
-/// clients are tried again after a second.
+/// The most connections that may wait to be accepted, as in Go. The system may allow fewer (`net.core.somaxconn`). If the backlog is full, a client's system retries after a second.
 const BACKLOG: i32 = 4096;
 
 /// Binds a socket and listens. As with Go's listeners, `0.0.0.0` includes all addresses of IPv6, unless the system has no IPv6
@@ -28,8 +27,7 @@ pub fn bind_to(address: SocketAddr, reuse_address: bool, reuse_port: bool) -> io
     if address.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED) {
         socket.set_only_v6(false)?;
     }
-    // As with Go's listener, a port can be bound again while old connections linger. That includes the effect of
-    // `--socket-reuse-address`.
+    // Like Go, always set `SO_REUSEADDR`, so that a port can be bound again while old connections linger. So `--socket-reuse-address` has no further effect.
     let _ = reuse_address;
     socket.set_reuse_address(true)?;
     if reuse_port {
@@ -50,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_addresses_are_those_of_both_families() {
+    fn the_wildcard_address_accepts_ipv4_and_ipv6() {
         let listener = bind((Ipv4Addr::UNSPECIFIED, 0).into(), false, false).unwrap();
         let port = listener.local_addr().unwrap().port();
         TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();

@@ -56,7 +56,7 @@ impl LongChunk {
                 written if written < unsent.len() => unsent.advance(written),
                 _ => {
                     *unsent = BytesMut::new();
-                    // For the body, which the same task polls.
+                    // Wake the task, so that it polls the body for the next frame.
                     context.waker().wake_by_ref();
                 }
             }
@@ -65,6 +65,7 @@ impl LongChunk {
     }
 }
 
+/// A response body that diverts the frames of a long chunk into [`State::unsent`], and passes all other frames to hyper.
 struct Filtered {
     body: Body,
     chunk: LongChunk,

@@ -6,7 +6,7 @@
 //!
 //! Without the memory or the temporary file that `pprof` needs for stacks, a profile has only that account, and a comment with the reason.
 //!
-//! Go's other profiles are about its runtime (goroutines, heap, scheduler), and their paths say that Cairn has none.
+//! Go's other profiles are about its runtime (goroutines, heap, scheduler), and their paths return "not implemented".
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
@@ -47,8 +47,8 @@ static BUSY: AtomicBool = AtomicBool::new(false);
 static STACK_BYTES: AtomicUsize = AtomicUsize::new(FIRST_STACK_BYTES);
 const FIRST_STACK_BYTES: usize = 200 << 20;
 
-/// Answers a path below [`PREFIX`], which is cut off. A profile may allocate `spare` bytes, or else half of the system's limit.
-pub async fn answer(path: &str, seconds: Option<&str>, spare: Option<usize>) -> Response<Bytes> {
+/// Serves a request for a profile. `path` is the part after [`PREFIX`]. A profile may allocate `spare` bytes, or half of the system's memory limit if that is `None`.
+pub async fn serve(path: &str, seconds: Option<&str>, spare: Option<usize>) -> Response<Bytes> {
     match path {
         "" | "/" => index(),
         "/cmdline" => reply(StatusCode::OK, TEXT, api::secrets::own_command_line().join("\0")),
@@ -100,6 +100,7 @@ impl Running {
     }
 }
 
+/// Holds [`BUSY`] until it is dropped, so that only one profile is made at a time.
 struct Exclusive;
 
 impl Exclusive {
@@ -125,16 +126,16 @@ fn sample_stacks(spare: Option<usize>) -> Result<ProfilerGuard<'static>, String>
             spare >> 20
         ));
     }
-    // `pprof` would never try again.
+    // Check for a temporary directory first, because `pprof` never retries after it has failed to create its file.
     tempfile::tempfile()
         .map_err(|error| format!("sampling call stacks needs a writable directory in TMPDIR: {error}"))?;
     STACK_BYTES.store(FIRST_STACK_BYTES / 2, Ordering::Relaxed);
-    // These unwind stacks themselves, so a stack in them cannot be unwound.
+    // Skip samples in these libraries: they take part in unwinding, so a stack inside them cannot be unwound safely.
     let builder = ProfilerGuardBuilder::default().blocklist(&["libc", "libgcc", "pthread", "vdso"]);
     builder.frequency(FREQUENCY).build().map_err(|failure| failure.to_string())
 }
 
-/// Makes a profile of the CPU time. It is canceled if the client goes.
+/// Makes a profile of the CPU time. It is canceled if the client disconnects.
 async fn cpu(length: Duration, spare: Option<usize>) -> Response<Bytes> {
     let refused = |why: &str| {
         error(StatusCode::INTERNAL_SERVER_ERROR, &format!("Could not enable CPU profiling: {why}"))
@@ -144,7 +145,7 @@ async fn cpu(length: Duration, spare: Option<usize>) -> Response<Bytes> {
     let (began, before) = (SystemTime::now(), ThreadTimes::now());
     tokio::time::sleep(length).await;
     let used = ThreadTimes::now().since(&before);
-    // Looking up names in the debugging information takes a while.
+    // Looking up names in the debugging information is slow.
     let made = tokio::task::spawn_blocking(move || {
         let profile = running.profile(used)?;
         let time_nanos = nanos(began.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
@@ -178,15 +179,15 @@ impl<T: Eq + Hash> Numbered<T> {
     }
 
     /// The number of a value, from 0 on.
-    fn of(&mut self, thing: T) -> usize {
+    fn of(&mut self, value: T) -> usize {
         let next = self.0.len();
-        *self.0.entry(thing).or_insert(next)
+        *self.0.entry(value).or_insert(next)
     }
 
     fn in_order(self) -> Vec<T> {
-        let mut things: Vec<(T, usize)> = self.0.into_iter().collect();
-        things.sort_by_key(|(_, number)| *number);
-        things.into_iter().map(|(thing, _)| thing).collect()
+        let mut values: Vec<(T, usize)> = self.0.into_iter().collect();
+        values.sort_by_key(|(_, number)| *number);
+        values.into_iter().map(|(value, _)| value).collect()
     }
 }
 
@@ -210,8 +211,7 @@ fn profile(report: &Report, used: BTreeMap<String, Times>) -> Profile {
 /// A stack and its count. The innermost frame comes first, and in a frame the innermost inlined function.
 type Stack = (Vec<Vec<SourceLine>>, i64);
 
-/// The CPU time that threads have used and no stack shows: in system calls, as far as the kernel's account allows, and in
-/// the place `rest`. `sampled` has the names of threads and the counts of their stacks.
+/// Makes artificial stacks for the CPU time that threads have `used` but that no sample shows. That time is attributed to system calls, up to the thread's system time, and the remainder to a frame named `rest`. `sampled` has the names of threads and the counts of their samples.
 fn unsampled<'a>(
     used: BTreeMap<String, Times>,
     sampled: impl Iterator<Item = (&'a str, i64)>,
@@ -248,9 +248,9 @@ struct SourceLine {
 
 /// A profile of stacks and their counts.
 fn of_stacks(stacks: Vec<Stack>) -> Profile {
-    let mut words = Numbered::new();
+    let mut strings = Numbered::new();
     // The format requires the empty string first.
-    words.of(String::new());
+    strings.of(String::new());
     let (mut functions, mut locations) = (Numbered::new(), Numbered::new());
     let period = 1_000_000_000 / i64::from(FREQUENCY);
     let samples = stacks.into_iter().map(|(frames, count)| {
@@ -260,7 +260,7 @@ fn of_stacks(stacks: Vec<Stack>) -> Profile {
     let sample = samples.collect();
     let location = locations.in_order().into_iter().zip(1..).map(|(frame, id)| {
         let line = frame.into_iter().map(|SourceLine { function, file, line }| {
-            let function = (words.of(function) as i64, words.of(file) as i64);
+            let function = (strings.of(function) as i64, strings.of(file) as i64);
             Line { function_id: functions.of(function) as u64 + 1, line }
         });
         Location { id, line: line.collect() }
@@ -274,8 +274,8 @@ fn of_stacks(stacks: Vec<Stack>) -> Profile {
     });
     let function = function.collect();
     let mut kind = |kind: &str, unit: &str| ValueType {
-        r#type: words.of(kind.to_owned()) as i64,
-        unit: words.of(unit.to_owned()) as i64,
+        r#type: strings.of(kind.to_owned()) as i64,
+        unit: strings.of(unit.to_owned()) as i64,
     };
     let (samples, cpu) = (kind("samples", "count"), kind("cpu", "nanoseconds"));
     Profile {
@@ -283,7 +283,7 @@ fn of_stacks(stacks: Vec<Stack>) -> Profile {
         sample,
         location,
         function,
-        string_table: words.in_order(),
+        string_table: strings.in_order(),
         period_type: Some(cpu),
         period,
         ..Profile::default()
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn seconds_are_go_s_unless_they_are_given() {
+    fn the_profile_length_defaults_to_gos() {
         assert_eq!(length(Some("2")), Duration::from_secs(2));
         assert_eq!(length(Some("99999999")), MAX_LENGTH);
         for odd in [None, Some("0"), Some("-1"), Some("x")] {
@@ -451,7 +451,7 @@ mod tests {
         let busy = until_stopped("computes", Box::new(spin_for_the_profile));
         let (mut zeros, mut room) = (std::fs::File::open("/dev/zero").unwrap(), vec![0; 1 << 20]);
         let in_kernel = until_stopped("reads", Box::new(move || zeros.read_exact(&mut room).unwrap()));
-        let request = |spare| answer("/profile", Some("1"), Some(spare));
+        let request = |spare| serve("/profile", Some("1"), Some(spare));
         let small = runtime.block_on(request(80 << 20));
         let (first, second) = runtime.block_on(async { tokio::join!(request(1 << 30), request(1 << 30)) });
         stop.store(true, Ordering::Relaxed);
@@ -482,7 +482,7 @@ mod tests {
     #[test]
     fn profiles_of_go_are_not_implemented() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let status = |path| runtime.block_on(answer(path, None, None)).status();
+        let status = |path| runtime.block_on(serve(path, None, None)).status();
         assert_eq!(status("/heap"), StatusCode::NOT_IMPLEMENTED);
         assert_eq!(status("/guess"), StatusCode::NOT_FOUND);
         assert_eq!((status(""), status("/cmdline")), (StatusCode::OK, StatusCode::OK));

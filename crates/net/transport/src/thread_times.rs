@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::time::Duration;
 
-/// The name for all threads that have ended since the first look.
+/// The name under which the CPU time is listed of all threads that exited between two measurements.
 pub(crate) const ENDED: &str = "ended";
 
 /// CPU time.
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_of_one_name_are_added_and_what_is_left_was_used_by_ended_ones() {
+    fn times_are_summed_by_thread_name_including_exited_threads() {
         let at = |process, threads: &[(&str, &str, Times)]| ThreadTimes {
             process,
             threads: threads

@@ -1,5 +1,4 @@
-//! Counts the bytes of a connection, and stops reading from a client that does not read. If the budget gives that
-//! client up, writing fails, which closes the connection.
+//! Counts the bytes of a connection, and stops reading from a client that does not read its responses. If the memory budget decides that the client has stalled for too long, writing fails, which closes the connection.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -11,8 +10,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::stall::Stall;
 
-/// The bytes that are read while nothing can be written. Each further request would add a response to those that wait.
-const MAX_UNANSWERED: usize = 64 << 10;
+/// The most bytes that are read while writes are blocked. Each further request would add a response to those that wait.
+const MAX_READ_WHILE_BLOCKED: usize = 64 << 10;
 
 /// After so many bytes in a row a read is pending once, so that the requests in them are started before more are read.
 const MAX_IN_A_ROW: usize = 64 << 10;
@@ -20,15 +19,15 @@ const MAX_IN_A_ROW: usize = 64 << 10;
 /// Counters of connections and their bytes.
 #[derive(Clone, Debug)]
 pub struct TrafficCounters {
-    /// From clients.
+    /// The bytes received from clients.
     pub received: IntCounter,
-    /// To clients.
+    /// The bytes sent to clients.
     pub sent: IntCounter,
     /// The open connections.
     pub open: IntGauge,
 }
 
-/// Counts all bytes on the wire, frames and headers included. etcd counts those of messages alone.
+/// A socket that counts all bytes on the wire, frames and headers included. etcd counts only the bytes of messages.
 pub(crate) struct Counted<T> {
     inner: T,
     counters: TrafficCounters,
@@ -37,7 +36,7 @@ pub(crate) struct Counted<T> {
     /// Runs while writes are blocked.
     stall: Stall,
     /// The bytes that were read since writes are blocked.
-    unanswered: usize,
+    read_while_blocked: usize,
     /// The bytes that were read since a read was last pending.
     in_a_row: usize,
     /// The thread whose runtime polls the socket.
@@ -65,14 +64,14 @@ impl<T> Counted<T> {
             connection,
             budget,
             stall: Stall::default(),
-            unanswered: 0,
+            read_while_blocked: 0,
             in_a_row: 0,
             thread: 0,
             reregister: |_| Ok(()),
         }
     }
 
-    /// Makes a socket of `thread` follow its task. Otherwise each request would wake two threads.
+    /// Makes the socket follow its task between threads. It is now registered with the runtime of `thread`, and `reregister` moves it to the current runtime. Otherwise each request would wake two threads.
     pub(crate) fn following(mut self, thread: usize, reregister: fn(&mut T) -> io::Result<()>) -> Self {
         (self.thread, self.reregister) = (thread, reregister);
         self
@@ -89,7 +88,7 @@ impl<T: Unpin> Counted<T> {
         self.connection.record_write(written.is_pending());
         if let Some(budget) = self.budget.as_ref().filter(|_| written.is_pending()) {
             while self.stall.poll_tick(context).is_ready() {
-                if budget.gives_up_reader(&self.connection, self.stall.seconds) {
+                if budget.should_cancel_response(&self.connection, self.stall.seconds) {
                     return Poll::Ready(Err(io::Error::new(
                         io::ErrorKind::TimedOut,
                         "the client has stopped reading responses",
@@ -100,7 +99,7 @@ impl<T: Unpin> Counted<T> {
         if let Poll::Ready(Ok(bytes)) = written {
             self.stall = Stall::default();
             self.counters.sent.inc_by(bytes as u64);
-            if std::mem::take(&mut self.unanswered) >= MAX_UNANSWERED {
+            if std::mem::take(&mut self.read_while_blocked) >= MAX_READ_WHILE_BLOCKED {
                 context.waker().wake_by_ref();
             }
         }
@@ -118,8 +117,8 @@ impl<T: AsyncRead + Unpin> AsyncRead for Counted<T> {
         if std::mem::replace(&mut self.thread, here) != here && (self.reregister)(&mut self.inner).is_ok() {
             context.waker().wake_by_ref();
         }
-        if self.unanswered >= MAX_UNANSWERED {
-            // The blocked write wakes the task.
+        if self.read_while_blocked >= MAX_READ_WHILE_BLOCKED {
+            // No waker is needed here: the blocked write wakes the task when it can continue.
             return Poll::Pending;
         }
         if self.in_a_row >= MAX_IN_A_ROW {
@@ -135,7 +134,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Counted<T> {
             self.connection.record_read(length);
         }
         self.in_a_row = if read.is_ready() { self.in_a_row + length } else { 0 };
-        self.unanswered += if self.connection.is_blocked() { length } else { 0 };
+        self.read_while_blocked += if self.connection.is_blocked() { length } else { 0 };
         read
     }
 }
@@ -162,7 +161,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Counted<T> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // TLS may hold the last bytes of a write.
+        // TLS may buffer the last bytes of a write, so a blocked flush counts as a blocked write.
         match Pin::new(&mut self.inner).poll_flush(context) {
             Poll::Ready(flushed) if !self.connection.is_blocked() => Poll::Ready(flushed),
             flushed => self.write(context, |_, _| flushed.map_ok(|()| 0)).map_ok(drop),
@@ -200,7 +199,7 @@ mod tests {
         // Reading stops while the client reads nothing, and continues afterwards.
         near.write_all(&[0; 61]).await.unwrap();
         assert!(near.write_u8(0).now_or_never().is_none());
-        for _ in 0..MAX_UNANSWERED / 64 {
+        for _ in 0..MAX_READ_WHILE_BLOCKED / 64 {
             far.write_all(&[0; 64]).await.unwrap();
             near.read_exact(&mut [0; 64]).await.unwrap();
         }

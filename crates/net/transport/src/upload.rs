@@ -1,7 +1,6 @@
-//! Long requests, while they wait for memory and while they arrive.
+//! Manages long requests while they wait for memory, and while they arrive. An *upload* is a long request that has been granted its memory, and is still arriving.
 //!
-//! **Problem.** A request that waits is not read, so that it occupies only the window of its stream. But a proxy may have one
-//! buffer for all streams of a client. Unread requests fill it, and those that have their memory cannot arrive.
+//! **Problem.** A request that waits for memory is not read, so that it occupies only the window of its stream. But a proxy may have one buffer for all streams of a client. Unread requests fill that buffer, and block the uploads whose memory they wait for.
 //!
 //! **Idea.** When the uploads before it stop advancing, a waiting request is read too, and keeps its place in the queue. If its
 //! connection stays blocked and the queue has no room for the whole request, it is refused.
@@ -18,16 +17,16 @@ use tonic::Status;
 use crate::RequestBody;
 use crate::stall::Stall;
 
-/// After one tick without progress, a waiting request is read into spare memory. A long round trip can cause that too.
+/// How often a waiting request checks the uploads. After one tick without progress it is read into spare memory, if there is any. It is not refused yet, since a long round trip can cause such a pause too.
 const TICK: Duration = Duration::from_millis(100);
 
-/// After so many, it is read or refused.
+/// After this many ticks without progress on its own connection, a waiting request is read, or refused if memory is short.
 const BLOCKED_TICKS: u32 = 20;
 
-/// A client is distant if each window of a request takes this long to arrive.
+/// A client is distant if each window of a request needs this long to arrive.
 const DISTANT: Duration = Duration::from_millis(20);
 
-/// So many bytes on a connection are progress for all its uploads, which take turns on the link. Pings and renewals are fewer.
+/// This many bytes on a connection count as progress for all its uploads, which take turns on the link. Pings and lease renewals alone stay below it.
 const FRAME_BYTES: u64 = 16 << 10;
 
 /// Awaits the `memory` for a body of at most `length` bytes. What is read meanwhile stays in `body`.
@@ -76,11 +75,11 @@ async fn room_once_blocked(
     let client = Client { connection: connection.clone(), user: String::new(), class: Class::Normal };
     let (own, mut buffered, mut ticks) = (connection.arrivals(), None, 0);
     loop {
-        // A slow link can be busy for long with filling the windows of requests that wait.
+        // Bytes that arrive for this waiting request are progress too: a slow link can be busy for long with filling the windows of such requests.
         if buffered.replace(body.buffered()) != buffered {
             own.steps.fetch_add(1, Relaxed);
         }
-        // A proxy may spread the requests of one client over several connections.
+        // Watch the uploads of this connection or, if it has none, those of all connections. A proxy may spread the requests of one client over several connections.
         let is_own = own.open.load(Relaxed) > 0;
         let awaited = if is_own { own } else { budget.arrivals() };
         let [steps, stops, long_stops] =
@@ -88,10 +87,10 @@ async fn room_once_blocked(
         sleep(TICK).await;
         let has_stopped = awaited.open.load(Relaxed) > 0 && awaited.steps.load(Relaxed) == steps;
         ticks = if has_stopped && is_own { ticks + 1 } else { 0 };
-        // What one request finds holds for all, since reading it lets the uploads advance a little.
+        // Share the finding with all waiting requests. Reading this request lets the uploads advance a little, which would hide the stall from the others.
         awaited.stops.fetch_add(has_stopped.into(), Relaxed);
         own.long_stops.fetch_add((ticks == BLOCKED_TICKS).into(), Relaxed);
-        // h2 would let a client use the credit of a stream before it is granted.
+        // Also charge a request that has sent more than its window. h2 permits that, because it is configured with the wider window (see `http2/credit.rs`).
         if own.long_stops.load(Relaxed) > long_stops || body.buffered() > budget.window_of(connection) {
             return budget.charge(Resource::Queue, &client, bytes);
         }
@@ -103,11 +102,11 @@ async fn room_once_blocked(
     }
 }
 
-/// A request that has its memory. Drop it when it has arrived.
+/// Tracks a request that has been granted its memory and is still arriving. Drop it when the request is complete.
 pub struct Upload {
     budget: Budget,
     connection: Connection,
-    /// Whether others may have to wait for its memory.
+    /// Whether the memory comes from a shared pool, so that other requests may have to wait for it.
     is_shared: bool,
     began: Instant,
     arrived: usize,
@@ -133,16 +132,16 @@ impl Upload {
         }
     }
 
-    /// Call this when so many bytes have arrived.
+    /// Records that `bytes` more bytes of the request have arrived.
     pub fn progress(&mut self, bytes: usize) {
         self.arrived += bytes;
         self.count(|arrivals| arrivals.steps.fetch_add(1, Relaxed));
         (self.stall.seconds, self.received) = (0, self.connection.received());
     }
 
-    /// Call this while no data arrive. Ready with the error if the request must end.
+    /// Polls the stall timer while no data arrive. Ready with an error if the request must be canceled.
     pub fn poll_stalled(&mut self, context: &mut Context<'_>) -> Poll<Status> {
-        while !self.budget.gives_up_sender(&self.connection, self.stall.seconds) {
+        while !self.budget.should_cancel_upload(&self.connection, self.stall.seconds) {
             ready!(self.stall.poll_tick(context));
             if self.connection.received() >= self.received + FRAME_BYTES {
                 (self.stall.seconds, self.received) = (0, self.connection.received());
@@ -158,6 +157,7 @@ impl Upload {
 impl Drop for Upload {
     fn drop(&mut self) {
         self.count(|arrivals| arrivals.open.fetch_sub(1, Relaxed));
+        // The time for each window of data estimates the client's round trip. A request within one window gives no estimate.
         if let Some(per_window) =
             self.began.elapsed().checked_div((self.arrived / self.budget.stream_window()) as u32)
         {

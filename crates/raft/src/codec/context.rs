@@ -1,20 +1,20 @@
-//! The contexts of heartbeats and reads, in which this crate's extensions of etcd's protocol travel.
+//! The context bytes of heartbeats and reads, which carry this crate's extensions of etcd's protocol.
 //!
 //! Each number has eight bytes, big-endian. Parts in brackets are optional.
 //!
 //! | Variant | Bytes | Length |
 //! |---|---|---|
-//! | [`Beat::Round`] | `["synced" index] number ["terms" version run…]` | 8, 22, 21 + 32n or 35 + 32n |
-//! | [`Beat::Announcement`] | `"synced" index` | 14 |
-//! | [`Read::Forwarded`] | `incarnation number ["confirms" asker term]` | 16 or 40 |
-//! | [`Read::Recovery`] | `"lost entries" request` | 20 |
-//! | [`Read::Survey`] | `"end of log" voter… 0 outgoing… 0 "lost entries" request [term]` | 46 + 8n |
+//! | [`HeartbeatContext::Round`] | `["synced" index] number ["terms" version run…]` | 8, 22, 21 + 32n or 35 + 32n |
+//! | [`HeartbeatContext::Announcement`] | `"synced" index` | 14 |
+//! | [`ReadContext::Forwarded`] | `incarnation number ["confirms" requester term]` | 16 or 40 |
+//! | [`ReadContext::Recovery`] | `"lost entries" request` | 20 |
+//! | [`ReadContext::LogEndQuery`] | `"end of log" voter… 0 outgoing… 0 "lost entries" request [term]` | 46 + 8n |
 //!
 //! No version is negotiated, so these bytes never change, and a new variant must keep three rules:
 //!
 //! - It has a tag and a length of its own, so that no release decodes it as another variant.
-//! - It is harmless at a member to which it is opaque. Such a follower echoes a heartbeat's context, and such a leader responds
-//!   to a read's as to an ordinary read. A leader of etcd before 3.7 also sends a read's context in its heartbeats.
+//! - It is harmless at a member that does not know it. Such a follower echoes a heartbeat's context, and such a leader treats
+//!   the request as an ordinary read. A leader of etcd before 3.7 also sends a read's context in its heartbeats.
 //! - The response to a heartbeat is its exact echo, unless the leader has shown *in this term* that it knows the variant. etcd 3.7
 //!   reads the first eight bytes as the number of a round, so a tag there would confirm all its later reads.
 
@@ -26,37 +26,37 @@ const SYNCED: &[u8] = b"synced";
 const TERMS: &[u8] = b"terms";
 const CONFIRMS: &[u8] = b"confirms";
 const RECOVERY: &[u8] = b"lost entries";
-const SURVEY: &[u8] = b"end of log";
+const LOG_END_QUERY: &[u8] = b"end of log";
 
 /// The context of a heartbeat or of its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Beat {
-    /// A read round, or zero, and the leader's history. A response may add how far the follower has `synced`.
+pub(crate) enum HeartbeatContext {
+    /// The number of a read round (zero if there is none), and the leader's [history](crate::History). A response may add how far the follower has `synced`.
     Round { number: u64, terms: Option<Terms>, synced: Option<Index> },
-    /// The leader has synced its log up to here. Only a follower that ignores this responds.
+    /// The leader has synced its log up to this index. A follower responds only if it does not use announcements.
     Announcement(Index),
-    /// Empty, or of another implementation.
+    /// An empty context, or one from another implementation.
     Opaque(Context),
 }
 
 /// The context of a request for a read index or of its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Read {
-    /// A follower's read. The confirmation names the asker and its term, because the message has no term and may be forwarded.
+pub(crate) enum ReadContext {
+    /// A read that a follower has forwarded. With the confirmation, the request also counts as that follower's response to a heartbeat. It names the follower and its term, because the message has no term and may be forwarded.
     Forwarded { incarnation: u64, number: u64, confirmation: Option<(NodeId, Term)> },
     /// Asks the leader to forget what the sender has acknowledged.
     Recovery(u64),
     /// Asks for the end of the log, if the receiver has these incoming and outgoing voters. The response adds `last_term`.
-    Survey { voters: [Vec<NodeId>; 2], request: u64, last_term: Option<Term> },
-    /// Of another implementation.
+    LogEndQuery { voters: [Vec<NodeId>; 2], request: u64, last_term: Option<Term> },
+    /// A context from another implementation.
     Opaque(Context),
 }
 
-impl Beat {
+impl HeartbeatContext {
     pub(crate) fn encode(&self) -> Context {
         let mut out = Vec::new();
         match self {
-            Beat::Round { number, terms, synced } => {
+            HeartbeatContext::Round { number, terms, synced } => {
                 if let Some(index) = synced {
                     put(&mut out, SYNCED, [index.0]);
                 }
@@ -68,62 +68,62 @@ impl Beat {
                     }
                 }
             }
-            Beat::Announcement(index) => put(&mut out, SYNCED, [index.0]),
-            Beat::Opaque(context) => return Context::clone(context),
+            HeartbeatContext::Announcement(index) => put(&mut out, SYNCED, [index.0]),
+            HeartbeatContext::Opaque(context) => return Context::clone(context),
         }
         out.into()
     }
 
-    pub(crate) fn decode(context: &Context) -> Beat {
+    pub(crate) fn decode(context: &Context) -> HeartbeatContext {
         let rest = &mut &context[..];
         let synced = take(rest, SYNCED).map(|[index]| Index(index));
         let known = match take(rest, b"") {
-            Some([number]) => Some(Beat::Round { number, terms: take_terms(rest), synced }),
-            None => synced.map(Beat::Announcement),
+            Some([number]) => Some(HeartbeatContext::Round { number, terms: take_terms(rest), synced }),
+            None => synced.map(HeartbeatContext::Announcement),
         };
-        known.filter(|_| rest.is_empty()).unwrap_or_else(|| Beat::Opaque(Context::clone(context)))
+        known.filter(|_| rest.is_empty()).unwrap_or_else(|| HeartbeatContext::Opaque(Context::clone(context)))
     }
 }
 
-impl Read {
+impl ReadContext {
     pub(crate) fn encode(&self) -> Context {
         let mut out = Vec::new();
         match self {
-            Read::Forwarded { incarnation, number, confirmation } => {
+            ReadContext::Forwarded { incarnation, number, confirmation } => {
                 put(&mut out, b"", [*incarnation, *number]);
-                if let Some((asker, term)) = confirmation {
-                    put(&mut out, CONFIRMS, [asker.0, term.0]);
+                if let Some((requester, term)) = confirmation {
+                    put(&mut out, CONFIRMS, [requester.0, term.0]);
                 }
             }
-            Read::Recovery(request) => put(&mut out, RECOVERY, [*request]),
-            Read::Survey { voters, request, last_term } => {
-                put(&mut out, SURVEY, voters.iter().flat_map(|side| side.iter().map(|id| id.0).chain([0])));
+            ReadContext::Recovery(request) => put(&mut out, RECOVERY, [*request]),
+            ReadContext::LogEndQuery { voters, request, last_term } => {
+                put(&mut out, LOG_END_QUERY, voters.iter().flat_map(|side| side.iter().map(|id| id.0).chain([0])));
                 put(&mut out, RECOVERY, [*request]);
                 put(&mut out, b"", last_term.map(|term| term.0));
             }
-            Read::Opaque(context) => return Context::clone(context),
+            ReadContext::Opaque(context) => return Context::clone(context),
         }
         out.into()
     }
 
-    pub(crate) fn decode(context: &Context) -> Read {
+    pub(crate) fn decode(context: &Context) -> ReadContext {
         let rest = &mut &context[..];
-        take_read(rest).filter(|_| rest.is_empty()).unwrap_or_else(|| Read::Opaque(Context::clone(context)))
+        take_read(rest).filter(|_| rest.is_empty()).unwrap_or_else(|| ReadContext::Opaque(Context::clone(context)))
     }
 }
 
-fn take_read(rest: &mut &[u8]) -> Option<Read> {
+fn take_read(rest: &mut &[u8]) -> Option<ReadContext> {
     if let Some([request]) = take(rest, RECOVERY) {
-        return Some(Read::Recovery(request));
+        return Some(ReadContext::Recovery(request));
     }
-    if let Some([]) = take(rest, SURVEY) {
+    if let Some([]) = take(rest, LOG_END_QUERY) {
         let voters = [take_voters(rest), take_voters(rest)];
         let [request] = take(rest, RECOVERY)?;
-        return Some(Read::Survey { voters, request, last_term: take(rest, b"").map(|[term]| Term(term)) });
+        return Some(ReadContext::LogEndQuery { voters, request, last_term: take(rest, b"").map(|[term]| Term(term)) });
     }
     let [incarnation, number] = take(rest, b"")?;
-    let confirmation = take(rest, CONFIRMS).map(|[asker, term]| (NodeId(asker), Term(term)));
-    Some(Read::Forwarded { incarnation, number, confirmation })
+    let confirmation = take(rest, CONFIRMS).map(|[requester, term]| (NodeId(requester), Term(term)));
+    Some(ReadContext::Forwarded { incarnation, number, confirmation })
 }
 
 fn take_voters(rest: &mut &[u8]) -> Vec<NodeId> {
@@ -170,27 +170,27 @@ mod tests {
         text.bytes().flat_map(expand).collect()
     }
 
-    fn beats() -> [(Context, Beat); 7] {
+    fn beats() -> [(Context, HeartbeatContext); 7] {
         let run = Run { term: Term(3), first: Index(4), empty: 5, digest: 6 };
-        let round = |synced: Option<u64>, runs: Option<usize>| Beat::Round {
+        let round = |synced: Option<u64>, runs: Option<usize>| HeartbeatContext::Round {
             number: 1,
             terms: runs.map(|runs| Terms { version: 2, runs: vec![run; runs] }),
             synced: synced.map(Index),
         };
         [
-            (bytes(""), Beat::Opaque(bytes(""))),
+            (bytes(""), HeartbeatContext::Opaque(bytes(""))),
             (bytes("1"), round(None, None)),
             (bytes("1terms2"), round(None, Some(0))),
             (bytes("1terms234563456"), round(None, Some(2))),
-            (bytes("synced7"), Beat::Announcement(Index(7))),
+            (bytes("synced7"), HeartbeatContext::Announcement(Index(7))),
             (bytes("synced71"), round(Some(7), None)),
             (bytes("synced71terms23456"), round(Some(7), Some(1))),
         ]
     }
 
-    fn reads() -> [(Context, Read); 5] {
-        let forwarded = |confirmation| Read::Forwarded { incarnation: 1, number: 2, confirmation };
-        let survey = |outgoing, last_term| Read::Survey {
+    fn reads() -> [(Context, ReadContext); 5] {
+        let forwarded = |confirmation| ReadContext::Forwarded { incarnation: 1, number: 2, confirmation };
+        let query = |outgoing, last_term| ReadContext::LogEndQuery {
             voters: [vec![NodeId(1), NodeId(2)], outgoing],
             request: 5,
             last_term,
@@ -198,21 +198,21 @@ mod tests {
         [
             (bytes("12"), forwarded(None)),
             (bytes("12confirms34"), forwarded(Some((NodeId(3), Term(4))))),
-            (bytes("lost entries5"), Read::Recovery(5)),
-            (bytes("end of log1200lost entries5"), survey(vec![], None)),
-            (bytes("end of log12030lost entries56"), survey(vec![NodeId(3)], Some(Term(6)))),
+            (bytes("lost entries5"), ReadContext::Recovery(5)),
+            (bytes("end of log1200lost entries5"), query(vec![], None)),
+            (bytes("end of log12030lost entries56"), query(vec![NodeId(3)], Some(Term(6)))),
         ]
     }
 
     #[test]
     fn each_variant_has_its_released_bytes_and_decodes_as_no_other() {
         for (bytes, beat) in beats() {
-            assert_eq!((&beat.encode(), &Beat::decode(&bytes)), (&bytes, &beat));
-            assert_eq!(Read::decode(&bytes), Read::Opaque(bytes));
+            assert_eq!((&beat.encode(), &HeartbeatContext::decode(&bytes)), (&bytes, &beat));
+            assert_eq!(ReadContext::decode(&bytes), ReadContext::Opaque(bytes));
         }
         for (bytes, read) in reads() {
-            assert_eq!((&read.encode(), &Read::decode(&bytes)), (&bytes, &read));
-            assert_eq!(Beat::decode(&bytes), Beat::Opaque(bytes));
+            assert_eq!((&read.encode(), &ReadContext::decode(&bytes)), (&bytes, &read));
+            assert_eq!(HeartbeatContext::decode(&bytes), HeartbeatContext::Opaque(bytes));
         }
     }
 
@@ -221,8 +221,8 @@ mod tests {
         for bytes in beats().map(|(bytes, _)| bytes).into_iter().chain(reads().map(|(bytes, _)| bytes)) {
             let twice = bytes.repeat(2);
             for context in (0..=twice.len()).map(|length| Context::from(&twice[..length])) {
-                assert_eq!(Beat::decode(&context).encode(), context);
-                assert_eq!(Read::decode(&context).encode(), context);
+                assert_eq!(HeartbeatContext::decode(&context).encode(), context);
+                assert_eq!(ReadContext::decode(&context).encode(), context);
             }
         }
     }

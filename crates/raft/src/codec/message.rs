@@ -9,14 +9,14 @@ use crate::types::{Entry, Index, NodeId, Snapshot, Term};
 /// The context of a vote request in a transfer of leadership.
 const CAMPAIGN_TRANSFER: &[u8] = b"CampaignTransfer";
 
-/// The longest context of a read or a heartbeat, in bytes. Each is kept until it is answered.
+/// The longest context of a read or a heartbeat, in bytes. It is limited because each context is kept until its response is sent.
 pub(super) const CONTEXT_BYTES: usize = 1024;
 
 /// The number of `MsgHeartbeat`.
 const HEARTBEAT: u64 = 8;
 
 impl Message {
-    /// Encodes it as `raftpb.Message`.
+    /// Encodes the message as `raftpb.Message`.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         write_message(self, |piece| out.extend_from_slice(piece));
@@ -26,7 +26,7 @@ impl Message {
     /// Decodes a `raftpb.Message`.
     ///
     /// # Errors
-    /// If these are not the bytes of one, or if no member sends such a message.
+    /// If the bytes are not a message, or if no correct member sends such a message.
     pub fn decode(bytes: &[u8]) -> Result<Message, DecodeError> {
         RawMessage::read(bytes)?.into_message()
     }
@@ -69,10 +69,10 @@ pub fn write_message(message: &Message, mut put: impl FnMut(&[u8])) {
             put(&head);
             put_some_bytes(&mut put, 12, if request.transfer { CAMPAIGN_TRANSFER } else { &[] });
         }
-        Body::VoteResponse(answer) | Body::PreVoteResponse(answer) => {
-            head.some(5, answer.commit_term.0);
-            head.some(6, answer.commit.0);
-            head.some(10, u64::from(answer.reject));
+        Body::VoteResponse(reply) | Body::PreVoteResponse(reply) => {
+            head.some(5, reply.commit_term.0);
+            head.some(6, reply.commit.0);
+            head.some(10, u64::from(reply.reject));
             put(&head);
         }
         Body::Snapshot(snapshot) => {
@@ -187,14 +187,14 @@ impl<'a> RawMessage<'a> {
                 (11, Value::Number(number)) => raw.reject_hint = number,
                 (12, Value::Bytes(bytes)) => raw.context = bytes,
                 (1..=12, _) => return Err(DecodeError::Malformed),
-                // Of later versions, and for what a member only says to itself.
+                // Fields of later versions, and fields that etcd only uses within one member.
                 _ => {}
             }
         }
         Ok(raw)
     }
 
-    /// What raft would make of it.
+    /// Validates the fields, and converts them to a [`Message`].
     fn into_message(self) -> Result<Message, DecodeError> {
         if (self.kind, self.to, self.from) == (HEARTBEAT, 0, 0) {
             return Err(DecodeError::Idle);
@@ -210,7 +210,7 @@ impl<'a> RawMessage<'a> {
         }
         let (to, from, term) = (NodeId(self.to), NodeId(self.from), Term(self.term));
         let body = self.body()?;
-        // Valid in any term.
+        // Proposals and read requests are valid in any term.
         let outside_terms = matches!(body, Body::Propose { .. } | Body::ReadIndex { .. });
         if !outside_terms && term == Term(0) {
             return Err(DecodeError::Senseless("the term is missing"));
@@ -222,7 +222,7 @@ impl<'a> RawMessage<'a> {
         let (index, log_term, commit) = (Index(self.index), Term(self.log_term), Index(self.commit));
         let transfer = self.context == CAMPAIGN_TRANSFER;
         let request = VoteRequest { last_index: index, last_term: log_term, transfer };
-        let answer = VoteReply { reject: self.reject, commit: index, commit_term: log_term };
+        let reply = VoteReply { reject: self.reject, commit: index, commit_term: log_term };
         let rejection = Rejection { hint: Index(self.reject_hint), hint_term: log_term };
         Ok(match self.kind {
             2 if self.entries.is_empty() => return Err(DecodeError::Senseless("a proposal has no entries")),
@@ -233,7 +233,7 @@ impl<'a> RawMessage<'a> {
             }
             4 => Body::AppendResponse { index, reject: self.reject.then_some(rejection) },
             5 => Body::Vote(request),
-            6 => Body::VoteResponse(answer),
+            6 => Body::VoteResponse(reply),
             7 => Body::Snapshot(read_snapshot(self.snapshot)?),
             HEARTBEAT => Body::Heartbeat { commit, context: self.context.into() },
             9 => Body::HeartbeatResponse { context: self.context.into() },
@@ -242,7 +242,7 @@ impl<'a> RawMessage<'a> {
             15 => Body::ReadIndex { context: context_of(self.entries)? },
             16 => Body::ReadIndexResponse { index, context: context_of(self.entries)? },
             17 => Body::PreVote(request),
-            18 => Body::PreVoteResponse(answer),
+            18 => Body::PreVoteResponse(reply),
             other => return Err(DecodeError::MessageType(other)),
         })
     }

@@ -1,4 +1,4 @@
-//! Bytes: what members send each other and write to their disks, as `raftpb` has it.
+//! The protobuf encoding of what members send each other and write to their disks, as in `raftpb`.
 //!
 //! These are the messages of etcd's `raft.proto`, so a member of either kind reads what the other has sent or
 //! stored. Each type has `encode` and `decode`:
@@ -13,7 +13,7 @@
 //! | [`ConfState`](crate::ConfState) | `ConfState` |
 //! | [`ConfChange`](crate::ConfChange), [`ConfChangeV2`](crate::ConfChangeV2) | the same |
 //!
-//! Nothing here says where a message ends: put its length before it, and a checksum where a disk is involved.
+//! The encoding does not mark where a message ends: put its length before it, and add a checksum on a disk.
 //!
 //! ```
 //! use raft::{Body, Index, Message, NodeId, Term};
@@ -26,10 +26,7 @@
 //!
 //! # What is read
 //!
-//! Bytes may come from anywhere. What raft could not mean is refused: a term or an index beyond
-//! [`NUMBER_LIMIT`](crate::NUMBER_LIMIT), entries that do not follow each other, messages that a member only sends
-//! to itself. Unknown fields of a message are skipped, since later versions of etcd add some. Those of entries and
-//! of states are refused: a member that went on without them would write down something else than the others.
+//! Bytes may come from anywhere, so values that no correct member sends are refused: a term or an index beyond [`NUMBER_LIMIT`](crate::NUMBER_LIMIT), entries that do not follow each other, messages that a member only sends to itself. Unknown fields of a message are skipped, since later versions of etcd add some. Unknown fields of entries and of states are refused: a member that dropped them would store other data than its peers.
 //!
 //! # Without copies
 //!
@@ -43,7 +40,7 @@ mod wire;
 
 use std::fmt;
 
-pub(crate) use context::{Beat, Read};
+pub(crate) use context::{HeartbeatContext, ReadContext};
 pub use message::write_message;
 pub use state::{entry_head, entry_place};
 pub use wire::Head;
@@ -52,7 +49,7 @@ pub(crate) use wire::{Fields, Value, put_bytes, put_number};
 /// The reason why bytes were not decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DecodeError {
-    /// They are not encoded as this type is.
+    /// The bytes are not a valid encoding of this type.
     Malformed,
     /// The type of the message is unknown, or one that members do not send.
     MessageType(u64),

@@ -56,7 +56,7 @@ pub(super) fn bounded(number: u64) -> Result<u64, DecodeError> {
 }
 
 impl Entry {
-    /// Its bytes as `raftpb.Entry`.
+    /// Encodes the entry as `raftpb.Entry`.
     pub fn encode(&self) -> Vec<u8> {
         [&entry_head(self)[..], &self.data].concat()
     }
@@ -64,7 +64,7 @@ impl Entry {
     /// Reads a `raftpb.Entry`.
     ///
     /// # Errors
-    /// If these are not the bytes of one, or if it has fields that this type could not keep.
+    /// If the bytes are not an entry, or if it has fields that this type could not keep.
     pub fn decode(bytes: &[u8]) -> Result<Entry, DecodeError> {
         let (entry, payload) = read_entry(bytes)?;
         Ok(if payload.is_empty() { entry } else { Entry { data: payload.into(), ..entry } })
@@ -72,7 +72,7 @@ impl Entry {
 }
 
 impl HardState {
-    /// Its bytes as `raftpb.HardState`.
+    /// Encodes the hard state as `raftpb.HardState`.
     pub fn encode(&self) -> Head {
         let mut head = Head::default();
         head.number(1, self.term.0);
@@ -100,7 +100,7 @@ impl HardState {
 }
 
 impl ConfState {
-    /// Its bytes as `raftpb.ConfState`.
+    /// Encodes the configuration as `raftpb.ConfState`.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let lists = [&self.voters, &self.learners, &self.voters_outgoing, &self.learners_next];
@@ -135,7 +135,7 @@ impl ConfState {
             };
             match value {
                 Value::Number(id) => list.push(NodeId(id)),
-                // Packed, as other encoders may write it.
+                // A packed repeated field, as other encoders may write it.
                 Value::Bytes(ids) => {
                     let mut ids = Fields(ids);
                     while !ids.0.is_empty() {
@@ -149,7 +149,7 @@ impl ConfState {
 }
 
 impl SnapshotMeta {
-    /// Its bytes as `raftpb.SnapshotMetadata`.
+    /// Encodes the metadata as `raftpb.SnapshotMetadata`.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put_bytes(&mut out, 1, &self.conf_state.encode());
@@ -177,7 +177,7 @@ impl SnapshotMeta {
 }
 
 impl Snapshot {
-    /// Its bytes as `raftpb.Snapshot`.
+    /// Encodes the snapshot as `raftpb.Snapshot`.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.data.len() + 128);
         put_bytes(&mut out, 1, &self.data);

@@ -29,7 +29,7 @@ fn unhex(text: &str) -> Vec<u8> {
 fn table() -> Vec<(Message, &'static str)> {
     let context: Arc<[u8]> = b"ctx".as_slice().into();
     let request = VoteRequest { last_index: Index(9), last_term: Term(4), transfer: true };
-    let answer = VoteReply { reject: true, commit: Index(7), commit_term: Term(4) };
+    let reply = VoteReply { reject: true, commit: Index(7), commit_term: Term(4) };
     let conf_state = ConfState {
         voters: vec![NodeId(1), NodeId(2)],
         learners: vec![NodeId(3)],
@@ -83,7 +83,7 @@ fn table() -> Vec<(Message, &'static str)> {
             message(5, Body::Vote(request)),
             "08 05 10 02 18 01 20 05 28 04 30 09 62 10 43 61 6d 70 61 69 67 6e 54 72 61 6e 73 66 65 72",
         ),
-        (message(5, Body::VoteResponse(answer)), "08 06 10 02 18 01 20 05 28 04 30 07 50 01"),
+        (message(5, Body::VoteResponse(reply)), "08 06 10 02 18 01 20 05 28 04 30 07 50 01"),
         (
             message(5, Body::Snapshot(Snapshot { meta, data: b"m".as_slice().into() })),
             "08 07 10 02 18 01 20 05 4a 17 0a 01 6d 12 12 0a 0c 08 01 08 02 10 03 18 01 20 04 28 01 \
@@ -306,7 +306,7 @@ impl Rng {
             last_term: Term(self.number()),
             transfer: self.below(2) == 0,
         };
-        let answer = VoteReply {
+        let reply = VoteReply {
             reject: self.below(2) == 0,
             commit: Index(self.number()),
             commit_term: Term(self.number()),
@@ -314,8 +314,8 @@ impl Rng {
         match self.below(13) {
             0 => Body::Vote(request),
             1 => Body::PreVote(request),
-            2 => Body::VoteResponse(answer),
-            3 => Body::PreVoteResponse(answer),
+            2 => Body::VoteResponse(reply),
+            3 => Body::PreVoteResponse(reply),
             4 => Body::AppendResponse {
                 index: Index(self.number()),
                 reject: (self.below(2) == 0)

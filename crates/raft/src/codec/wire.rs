@@ -50,7 +50,7 @@ impl Head {
         self.varint(value);
     }
 
-    /// Adds the beginning of a field of so many bytes, which are to follow.
+    /// Adds the key and the length of a field whose `bytes` the caller writes afterwards.
     ///
     /// # Panics
     /// As [`Head::number`].
@@ -66,7 +66,7 @@ impl Head {
         }
     }
 
-    /// Adds what another one holds.
+    /// Adds the fields of another head.
     pub(crate) fn append(&mut self, other: &Head) {
         let end = self.len + other.len;
         self.bytes[self.len..end].copy_from_slice(other);
@@ -87,7 +87,7 @@ pub(crate) fn put_bytes(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// The value of a field. No message here has numbers of fixed size, so these are bytes.
+/// The value of a field. No message here has fixed-width numbers, so fields of those wire types are returned as bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Value<'a> {
     Number(u64),

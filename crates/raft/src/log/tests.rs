@@ -131,7 +131,7 @@ fn the_bytes_of_unapplied_entries_are_bounded() {
 
 #[test]
 #[should_panic(expected = "the disk of this member was lost or rolled back")]
-fn a_commit_index_beyond_the_log_is_a_lost_disk() {
+fn a_commit_index_beyond_the_log_reports_a_lost_disk() {
     let keep = CatchUp { entries: 0, bytes: 0 };
     let mut log = Log::new((Index(0), Term(0)), vec![], HardState::default(), Index(0), Index(0), keep);
     log.commit_to(Index(1));

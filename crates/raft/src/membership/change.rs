@@ -14,7 +14,7 @@ pub enum ChangeKind {
     AddNode,
     /// The member leaves the cluster.
     RemoveNode,
-    /// The member's role stays, and only the context has news of it.
+    /// The member's role stays. Only the context carries new information about it.
     UpdateNode,
     /// The member becomes a learner. It was a voter, or no member.
     AddLearnerNode,
@@ -23,7 +23,7 @@ pub enum ChangeKind {
 /// `raftpb.ConfChangeSingle`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Change {
-    /// What happens.
+    /// The kind of the change.
     pub kind: ChangeKind,
     /// The member; zero for a change that the state machine has refused.
     pub node: NodeId,
@@ -32,7 +32,7 @@ pub struct Change {
 /// `raftpb.ConfChange`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfChange {
-    /// The proposer's id for it.
+    /// The proposer's ID for the change.
     pub id: u64,
     /// The change.
     pub change: Change,
@@ -40,7 +40,7 @@ pub struct ConfChange {
     pub context: Arc<[u8]>,
 }
 
-/// The way from one configuration to the next.
+/// How the cluster gets from one configuration to the next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Transition {
     /// Directly for a single change. Otherwise through a joint configuration, which the leader leaves by itself.
@@ -108,11 +108,10 @@ impl ConfChangeV2 {
         }
     }
 
-    /// True if a proposal has these bytes under the other kind of change. They could be decoded, since unknown fields are
-    /// skipped, and would change nothing.
+    /// True if `data` encodes the other kind of change than `kind` states. Such bytes would decode without an error, since unknown fields are skipped, and would change nothing.
     pub(crate) fn is_mistaken(kind: EntryKind, data: &[u8]) -> bool {
         let mut fields = Fields(data);
-        // Fields 2 and 3 are kind and member in one of them, changes and context in the other.
+        // Fields 2 and 3 are numbers in a `ConfChange` (kind and member), and bytes in a `ConfChangeV2` (changes and context).
         match kind {
             EntryKind::ConfChange => {
                 data.is_empty() || fields.any(|field| matches!(field, Ok((2 | 3, Value::Bytes(_)))))
@@ -172,7 +171,7 @@ impl ConfChange {
     /// Decodes the payload of an entry of type [`EntryKind::ConfChange`].
     ///
     /// # Errors
-    /// If they are not a `raftpb.ConfChange`.
+    /// If the bytes are not a `raftpb.ConfChange`.
     pub fn decode(data: &[u8]) -> Result<ConfChange, DecodeError> {
         let mut out = ConfChange { id: 0, change: Change::default(), context: Arc::new([]) };
         for field in Fields(data) {

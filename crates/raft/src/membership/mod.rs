@@ -136,7 +136,7 @@ impl ConfState {
                 }
                 ChangeKind::AddLearnerNode => {
                     self.forget(change.node);
-                    // It stays a voter of the old majority until the joint configuration is left.
+                    // A demoted voter stays in the old majority until the joint configuration is left.
                     if self.voters_outgoing.contains(&change.node) {
                         self.learners_next.push(change.node);
                     } else {
@@ -166,7 +166,7 @@ impl ConfState {
     /// Sorts every list and checks that they agree with each other.
     ///
     /// # Errors
-    /// If they do not.
+    /// If the lists contradict each other.
     pub fn normalized(mut self) -> Result<ConfState, MembershipError> {
         for list in [&mut self.voters, &mut self.learners, &mut self.voters_outgoing, &mut self.learners_next]
         {

@@ -26,7 +26,7 @@ const CAMPAIGN_GAP_TICKS: u64 = 2;
 pub(crate) enum Round {
     Pre,
     Real {
-        /// The leader asked for the election, so members vote although they have heard it lately.
+        /// The leader has requested the election, so members vote although they have had contact to it lately.
         transfer: bool,
     },
 }
@@ -56,7 +56,7 @@ impl Role {
             let round = state.first_round();
             self.start_campaign(state, round);
         } else if self.leader(state).is_some() {
-            // Another member has to campaign, but there is no leader any more.
+            // This member cannot campaign, so another one has to. It only stops treating the silent leader as current.
             self.forget_leader(state);
         }
     }
@@ -71,8 +71,7 @@ impl Role {
         timeout + if state.declines { 2 * election_ticks } else { 0 }
     }
 
-    /// Schedules this member's campaign to replace `gone`. Preferred leaders come first, then voters with lower ids.
-    /// Two ticks are enough for each to be heard.
+    /// Schedules this member's campaign to replace `gone`. Preferred leaders come first, then voters with lower IDs. Two ticks are enough for each candidate's requests to arrive before the next one starts.
     pub(crate) fn schedule_campaign(&mut self, state: &mut State, gone: NodeId) {
         let me = state.config.id;
         let order = |id: NodeId| (state.preference(id), id);
@@ -80,7 +79,7 @@ impl Role {
         let members = state.membership.members();
         let rank = members.iter().filter(|id| before(id)).count() as u64;
         (state.election_elapsed, state.election_timeout) = (0, CAMPAIGN_GAP_TICKS * rank);
-        // Set also where this member knows no members yet: the timeout is drawn anew once a leader is heard.
+        // This is also set if the member knows no members yet: the timeout is drawn anew once a leader makes contact.
         state.prevote_retry = CAMPAIGN_GAP_TICKS * members.len().max(1) as u64;
         if rank == 0 && state.may_campaign() && !state.declines {
             let round = state.first_round();
@@ -113,7 +112,7 @@ impl Role {
         state.election_elapsed = 0;
         state.draw_election_timeout();
         if round == Round::Pre && state.prevote_retry > 0 {
-            // Members that still follow the old leader do not answer now, but may do so soon.
+            // Members that still follow the old leader do not respond now, but may do so soon.
             state.election_timeout = state.prevote_retry;
         } else {
             state.prevote_retry = 0;
@@ -123,7 +122,7 @@ impl Role {
             state.term = state.term.next();
             state.vote = Some(state.config.id);
         }
-        state.ask_for_votes(round);
+        state.request_votes(round);
         if round == Round::Pre {
             self.count_vote(state, state.config.id, true);
         }
@@ -140,8 +139,8 @@ impl Role {
 
     pub(crate) fn step_candidate(&mut self, state: &mut State, from: NodeId, term: Term, body: Body) {
         match body {
-            Body::VoteResponse(answer) => {
-                self.step_vote_response(state, from, term, answer.reject, false);
+            Body::VoteResponse(reply) => {
+                self.step_vote_response(state, from, term, reply.reject, false);
             }
             // Another candidate has won this term.
             body if body.is_from_leader() => {
@@ -205,7 +204,7 @@ impl State {
         self.membership.is_voter(self.config.id) && !self.log.is_installing() && self.recovering.is_none()
     }
 
-    fn ask_for_votes(&mut self, round: Round) {
+    fn request_votes(&mut self, round: Round) {
         let mut request = VoteRequest {
             last_index: self.log.last(),
             last_term: self.log.last_term(),
@@ -221,9 +220,7 @@ impl State {
                 let term = self.term.next();
                 self.out.messages.push(Message { to, from: me, term, body: Body::PreVote(request) });
             } else {
-                // It leaves only when term, vote and log are durable. Otherwise this member could crash, restart with a
-                // shorter log, campaign in the same term again, and be elected by the votes that its longer log had
-                // got.
+                // A vote request is sent only when term, vote and log are durable. Otherwise this member could crash, restart with a shorter log, campaign in the same term again, and be elected by the votes that its longer log had got.
                 self.promise(to, Body::Vote(request));
             }
         }

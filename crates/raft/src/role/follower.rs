@@ -1,7 +1,7 @@
-//! The follower: takes entries from the leader, and forwards proposals and reads to it.
+//! The follower: accepts entries from the leader, and forwards proposals and reads to it.
 
 use super::Role;
-use crate::codec::{Beat, Read};
+use crate::codec::{HeartbeatContext, ReadContext};
 use crate::message::{Body, Message, Rejection};
 use crate::planted;
 use crate::ready::{DropReason, Proposal, ReadOutcome};
@@ -17,8 +17,7 @@ pub(crate) struct Follower {
     pub(crate) forwarded: Vec<ForwardedRead>,
     /// An append of this leader has shown that both logs are equal up to here.
     matched: Index,
-    /// The leader has announced that its log is synced up to here. It is forgotten with the term: the next leader may be
-    /// etcd, which must get exact echoes (see `codec/context.rs`).
+    /// The index up to which the leader has announced that its log is synced (`shortcuts.rs`). It is forgotten with the term: the next leader may be etcd, which must get exact echoes (see `codec/context.rs`).
     pub(crate) announced: Option<(Term, Index)>,
     /// True once this member has responded to a heartbeat of this leader.
     pub(crate) has_echoed: bool,
@@ -31,13 +30,13 @@ pub(crate) struct ForwardedRead {
     ticks: u64,
     /// This member's commit index when the read began.
     commit: Index,
-    /// The response to the request with a confirmation. It may cover entries that only the leader has.
+    /// The read index that the leader returned without a round of heartbeats, because the request carried a confirmation. It may cover entries that only the leader has, so the read waits until it is committed.
     index: Option<Index>,
     is_repeated: bool,
 }
 
 impl Role {
-    /// Follows `leader`, or nobody yet, in `term`. Reads that an earlier leader was asked for are dropped.
+    /// Follows `leader` in `term`, or no leader yet. Reads that were forwarded to an earlier leader are dropped.
     pub(crate) fn become_follower(&mut self, state: &mut State, term: Term, leader: Option<NodeId>) {
         assert!(term >= state.term, "term {term} is below the present one, {}", state.term);
         self.drop_reads(state);
@@ -56,7 +55,7 @@ impl Role {
         self.become_follower(state, state.term, None);
     }
 
-    /// Gives up a leader that was not heard for an election timeout, where this member cannot replace it.
+    /// Forgets the leader without starting a campaign, and drops the reads that wait for it.
     pub(crate) fn forget_leader(&mut self, state: &mut State) {
         state.dirty = true;
         self.drop_reads(state);
@@ -72,8 +71,8 @@ impl Role {
             Body::Append { prev_index, prev_term, entries, commit } => {
                 follower.step_append(state, from, (prev_index, prev_term), entries, commit);
             }
-            Body::Heartbeat { commit, context } => match Beat::decode(&context) {
-                Beat::Announcement(index) if state.counts_itself() => {
+            Body::Heartbeat { commit, context } => match HeartbeatContext::decode(&context) {
+                HeartbeatContext::Announcement(index) if state.counts_itself() => {
                     follower.announced = follower.announced.max(Some((state.term, index)));
                     follower.commit_announced(state);
                 }
@@ -89,7 +88,7 @@ impl Role {
                 self.try_campaign(state, Round::Real { transfer: true }, state.config.election_ticks);
             }
             Body::ReadIndexResponse { index, context } => {
-                let is_consistent = follower.answer_forwarded(state, &Read::decode(&context), index);
+                let is_consistent = follower.step_read_response(state, &ReadContext::decode(&context), index);
                 if !is_consistent {
                     self.dispute(state, from, state.term);
                 }
@@ -98,8 +97,7 @@ impl Role {
         }
     }
 
-    /// Takes proposals of another member. A follower forwards them unless they came from its leader; otherwise they are
-    /// lost, as any message may be.
+    /// Handles proposals of another member. A follower forwards them unless they came from its leader; otherwise they are lost, as any message may be.
     pub(crate) fn step_proposals(&mut self, state: &mut State, from: NodeId, entries: Vec<Entry>) {
         state.dirty = true;
         match self {
@@ -127,15 +125,15 @@ impl Role {
         }
     }
 
-    /// Drops all reads that are not answered, in any role.
+    /// Drops all reads that have no result yet, in any role.
     pub(crate) fn drop_reads(&mut self, state: &mut State) {
         let reads = &mut state.out.reads;
         match std::mem::replace(self, Role::Follower(Follower::default())) {
             Role::Leader(leader) => {
                 state.last_round = leader.reads.newest();
-                let own = leader.reads.into_askers().filter_map(|asker| match asker {
-                    crate::read::Asker::Own(id) => Some(ReadOutcome::Dropped { id }),
-                    crate::read::Asker::Other(..) => None,
+                let own = leader.reads.into_requesters().filter_map(|requester| match requester {
+                    crate::read::Requester::Own(id) => Some(ReadOutcome::Dropped { id }),
+                    crate::read::Requester::Other(..) => None,
                 });
                 reads.extend(own);
             }
@@ -194,8 +192,7 @@ impl Follower {
         state.promise(from, Body::AppendResponse { index: prev.0, reject });
     }
 
-    /// Forwards a read to the leader. The leader returns the context, which identifies this process, so that an answer
-    /// to an earlier process of this member is not taken for one to this one.
+    /// Forwards a read to the leader. The leader returns the context, which identifies this process, so that a response to an earlier process of this member is not mistaken for the response to this read.
     pub(crate) fn forward_read(&mut self, state: &mut State, id: ReadId) -> bool {
         let Follower { leader: Some(leader), forwarded, .. } = self else { return false };
         if forwarded.len() >= state.config.limits.reads {
@@ -216,7 +213,7 @@ impl Follower {
     }
 
     /// Handles the response to a forwarded read. Returns false if it shows that the leader lacks committed entries.
-    fn answer_forwarded(&mut self, state: &mut State, read: &Read, index: Index) -> bool {
+    fn step_read_response(&mut self, state: &mut State, read: &ReadContext, index: Index) -> bool {
         // A read index names an entry of the leader's term. If an older entry is committed in its place, the logs conflict,
         // and the leader's next append shows that.
         let commit = state.log.commit();
@@ -224,7 +221,7 @@ impl Follower {
             return true;
         }
         let forwarded = &mut self.forwarded;
-        let Read::Forwarded { incarnation, number, confirmation } = *read else { return true };
+        let ReadContext::Forwarded { incarnation, number, confirmation } = *read else { return true };
         if incarnation != state.incarnation {
             return true;
         }
@@ -278,7 +275,7 @@ impl Follower {
 impl State {
     fn step_snapshot(&mut self, from: NodeId, snapshot: Snapshot) {
         let (index, term) = (snapshot.meta.index, snapshot.meta.term);
-        if self.takes(snapshot) {
+        if self.accept_snapshot(snapshot) {
             return self.promise(from, Body::AppendResponse { index, reject: None });
         }
         if index > self.log.commit() && self.log.matches(index, term) {
@@ -288,9 +285,8 @@ impl State {
         self.promise(from, Body::AppendResponse { index, reject: None });
     }
 
-    /// Takes a snapshot, unless its last entry is committed or present here, or the configuration in it lacks this
-    /// member.
-    fn takes(&mut self, snapshot: Snapshot) -> bool {
+    /// Accepts a snapshot, unless its last entry is committed or present here, or the configuration in it lacks this member. Returns whether it was accepted.
+    fn accept_snapshot(&mut self, snapshot: Snapshot) -> bool {
         let meta = &snapshot.meta;
         if meta.index <= self.log.commit()
             || meta.term > self.term
@@ -327,7 +323,7 @@ impl State {
     }
 
     fn request_read_index(&mut self, leader: NodeId, number: u64, confirmation: Option<(NodeId, Term)>) {
-        let context = Read::Forwarded { incarnation: self.incarnation, number, confirmation }.encode();
+        let context = ReadContext::Forwarded { incarnation: self.incarnation, number, confirmation }.encode();
         self.forward(leader, Body::ReadIndex { context });
     }
 

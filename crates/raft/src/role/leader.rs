@@ -1,15 +1,15 @@
-//! The leader: appends, commits, answers reads, changes the configuration, transfers its leadership.
+//! The leader: appends, commits, confirms reads, changes the configuration, transfers its leadership.
 
 use super::Role;
 use super::transfer::Transfer;
-use crate::codec::Read;
+use crate::codec::ReadContext;
 use crate::membership::{ConfChangeV2, MembershipError};
 use crate::message::{Body, Context};
 use crate::planted;
 use crate::progress::Progress;
 use crate::quorum::{Verdict, majority, reached_jointly, verdict_jointly};
 use crate::raft::Raft;
-use crate::read::{Asker, ReadQueue};
+use crate::read::{Requester, ReadQueue};
 use crate::ready::{DropReason, ReadOutcome};
 use crate::state::State;
 use crate::timing::{Latency, VoteDelay};
@@ -25,9 +25,7 @@ pub(crate) struct Leader {
     pub(crate) since_heartbeat: u64,
     since_check: u64,
     pub(crate) transfer: Option<Transfer>,
-    /// No configuration change is appended before this index is applied. A new leader does not know whether its log
-    /// contains one, so this is its own first entry at the beginning; once that is applied, an entry of this term is
-    /// committed, too.
+    /// No configuration change is appended before this index is applied. A new leader does not know whether its log contains a pending change, so this starts as the index of its own first entry. Once that is applied, an entry of this term is committed, too.
     pub(crate) pending_conf: Index,
     /// Bytes of payload after the commit index.
     uncommitted: usize,
@@ -53,9 +51,7 @@ struct Retiring {
 }
 
 impl Raft {
-    /// True if a quorum exists without `id`, so its append may be delayed. Needed are the last proposer, which waits
-    /// for its entry, unless it is behind, and then the voters with most of the log, which have the least to write. If
-    /// one of them becomes slow, others soon have more of the log.
+    /// True if a quorum exists without `id`, so that its append may be delayed. The leader picks the members that it needs for a quorum: first the last proposer, which waits for its entry, unless it is behind; then the voters with most of the log, which have the least to write. If one of them becomes slow, others soon have more of the log and replace it.
     pub fn can_defer_append(&self, id: NodeId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let [voters, outgoing] = self.state.membership.sides();
@@ -113,15 +109,15 @@ impl Role {
         }
     }
 
-    /// Takes a read of another member. Only a leader answers; the follower drops the read after its timeout.
+    /// Handles a read of another member. Only a leader responds; otherwise the sender drops the read after its timeout.
     pub(crate) fn step_read_index(&mut self, state: &mut State, from: NodeId, context: Context) {
         state.dirty = true;
-        let read = Read::decode(&context);
-        if let Read::Survey { voters, request, .. } = read {
-            return self.step_survey(state, from, voters, request);
+        let read = ReadContext::decode(&context);
+        if let ReadContext::LogEndQuery { voters, request, .. } = read {
+            return self.step_log_end_query(state, from, voters, request);
         }
         let Role::Leader(leader) = self else { return };
-        if matches!(read, Read::Recovery(_)) && leader.step_recovery_request(state, from, &context) {
+        if matches!(read, ReadContext::Recovery(_)) && leader.step_recovery_request(state, from, &context) {
             return;
         }
         if from == state.config.id {
@@ -132,7 +128,7 @@ impl Role {
             leader.progress.entry(from).and_modify(|progress| progress.announced.is_ignored = false);
             state.send(from, Body::ReadIndexResponse { index: leader.read_index(state), context });
         } else {
-            let _ = leader.reads.ask(Asker::Other(from, context));
+            let _ = leader.reads.add(Requester::Other(from, context));
         }
     }
 
@@ -151,7 +147,7 @@ impl Role {
             Role::Leader(leader) => {
                 leader.progress.retain(|id, _| state.membership.contains(*id));
                 for id in state.membership.members().into_iter().filter(|id| *id != me) {
-                    // It counts as heard, so that it has an election timeout to respond.
+                    // A new member starts as active, so that it has an election timeout to respond.
                     leader.progress.entry(id).or_insert_with(|| Progress::new(first, true));
                 }
                 let voters = &state.membership.voters;
@@ -170,7 +166,7 @@ impl Role {
 }
 
 impl Leader {
-    /// Counts a tick. Returns false if no quorum was heard, so that this member must step down.
+    /// Counts a tick. Returns false if no quorum has responded, so that this member must step down.
     pub(crate) fn tick(&mut self, state: &mut State) -> bool {
         self.since_heartbeat += 1;
         self.since_check += 1;
@@ -223,7 +219,7 @@ impl Leader {
         true
     }
 
-    /// True if a quorum was heard since the last call.
+    /// True if a quorum has responded since the last call.
     fn quorum_is_active(&mut self, state: &State) -> bool {
         let me = state.config.id;
         let progress = &self.progress;
@@ -238,7 +234,7 @@ impl Leader {
         verdict == Verdict::Won
     }
 
-    /// Appends one entry, or says why not.
+    /// Appends one entry, or returns the reason why it cannot.
     pub(crate) fn append(
         &mut self,
         state: &mut State,
@@ -331,7 +327,7 @@ impl Leader {
         }
         if self.reads.wants_round() {
             let index = self.read_index(state);
-            // `cairn check linearizability` must find that planted bug by its stale reads.
+            // The assertion lets that planted bug pass, since `cairn check linearizability` must find it by its stale reads.
             let covers = self.progress.values().all(|one| one.announced.index <= index)
                 || planted::is("read-below-announced");
             assert!(covers, "the read index {index} is below what a follower may have committed");
@@ -354,7 +350,7 @@ impl Leader {
             false => progress.get(&id).map_or(0, |p| p.round),
         };
         let confirmed = reached_jointly(state.membership.sides(), echoed).min(newest);
-        // `cairn check linearizability` must find that planted bug by its stale reads.
+        // The assertion lets that planted bug pass, since `cairn check linearizability` must find it by its stale reads.
         if self.reads.is_waiting_for(confirmed) && !planted::is("one-follower-confirms") {
             let has_echoed =
                 |id| Some(id == me || progress.get(&id).is_some_and(|one| one.round >= confirmed));
@@ -369,9 +365,9 @@ impl Leader {
             "reads are confirmed at entry {commit}, from before term {term}"
         );
         let none_was_ahead = |round| progress.values().all(|one| one.announced.before(round) <= commit);
-        self.reads.confirm(confirmed, commit, none_was_ahead, |asker, index| match asker {
-            Asker::Own(id) => reads.push(ReadOutcome::Ready { id, index }),
-            Asker::Other(to, context) => {
+        self.reads.confirm(confirmed, commit, none_was_ahead, |requester, index| match requester {
+            Requester::Own(id) => reads.push(ReadOutcome::Ready { id, index }),
+            Requester::Other(to, context) => {
                 let body = Body::ReadIndexResponse { index, context };
                 messages.push(crate::Message { to, from: me, term, body });
             }

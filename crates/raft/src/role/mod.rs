@@ -45,17 +45,17 @@ impl Role {
         }
     }
 
-    /// Takes in the later term of a message. False if the message is to be ignored.
+    /// Handles a message with a later term, which this member usually adopts. Returns false if the message is to be ignored.
     pub(crate) fn enter_term(&mut self, state: &mut State, message: &Message) -> bool {
         match &message.body {
-            // It was removed and does not know it. Leaders ask only members to take over.
+            // The sender was removed and does not know that. It cannot be a chosen successor, since leaders transfer only to members.
             Body::Vote(_) | Body::PreVote(_)
-                if self.hears_a_member_lead(state) && !state.membership.contains(message.from) =>
+                if self.is_led_by_member(state) && !state.membership.contains(message.from) =>
             {
                 state.out.refused.push((message.from, Refusal::UnknownSender));
                 false
             }
-            // A member that hears a leader does not vote against it, unless the leader itself asked for the election.
+            // A member that has contact to a leader does not vote against it, unless the leader itself has requested the election.
             Body::Vote(VoteRequest { transfer: false, .. }) | Body::PreVote(_) if self.in_lease(state) => {
                 false
             }
@@ -75,7 +75,7 @@ impl Role {
         }
     }
 
-    /// True if a leader was heard within the minimum election timeout.
+    /// True if this member leads, or has had contact to a leader within the minimum election timeout. Needs CheckQuorum.
     fn in_lease(&self, state: &State) -> bool {
         let heard = match self {
             Role::Leader(_) => true,
@@ -87,16 +87,13 @@ impl Role {
         state.config.check_quorum && heard
     }
 
-    /// The same, for a leader that is known to be a member. A member that joins the cluster follows leaders which it
-    /// does not know yet.
-    pub(crate) fn hears_a_member_lead(&self, state: &State) -> bool {
+    /// Like [`Role::in_lease`], but only for a leader that is known to be a member. A member that joins the cluster follows leaders which it does not know yet.
+    pub(crate) fn is_led_by_member(&self, state: &State) -> bool {
         self.in_lease(state) && self.leader(state).is_some_and(|leader| state.membership.contains(leader))
     }
 
-    /// Answers a message of an earlier term. Most of them are only late. But a leader or a candidate that is still in
-    /// that term must learn of the present one: with CheckQuorum, a member of a higher term could otherwise neither
-    /// follow that leader nor replace it.
-    pub(crate) fn answer_older_term(&mut self, state: &mut State, message: &Message) {
+    /// Responds to a message of an earlier term. Most such messages are only late. But a leader or a candidate that is still in that term must learn of the present one: with CheckQuorum, a member of a higher term could otherwise neither follow that leader nor replace it.
+    pub(crate) fn respond_to_older_term(&mut self, state: &mut State, message: &Message) {
         let leases = state.config.check_quorum || state.config.pre_vote;
         match &message.body {
             // Planted: silent-to-the-past.
@@ -111,7 +108,7 @@ impl Role {
         }
     }
 
-    /// Answers a (pre-)vote request. Learners vote too: they may have been promoted and not know it yet (§5.2, §5.4.1).
+    /// Responds to a (pre-)vote request. Learners vote too: they may have been promoted and not know it yet (§5.2, §5.4.1).
     pub(crate) fn step_vote(
         &mut self,
         state: &mut State,

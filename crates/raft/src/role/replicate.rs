@@ -4,7 +4,7 @@
 //! which also has the commit index.
 
 use super::Leader;
-use crate::codec::Beat;
+use crate::codec::HeartbeatContext;
 use crate::message::{Body, Context, Rejection};
 use crate::planted;
 use crate::progress::{Flow, WindowLimit};
@@ -40,8 +40,7 @@ impl Leader {
                         let body = progress.append(prev_term, Vec::new(), log.commit());
                         state.out.messages.push(crate::Message { to: *id, from: me, term, body });
                     }
-                    // The follower needs entries that only the disk may have. They are read only for a follower that
-                    // was heard lately.
+                    // The follower needs entries that only the disk may have. They are read only for a follower that has responded lately.
                     if state.started && progress.active && progress.has_room(window) {
                         progress.await_snapshot(log.applied());
                         state.out.snapshots_wanted.push(*id);
@@ -69,11 +68,11 @@ impl Leader {
     /// that the receiver is known to have: its others may differ from the leader's.
     pub(crate) fn broadcast_heartbeat(&mut self, state: &mut State) {
         let (me, term) = (state.config.id, state.term);
-        // Each says all that earlier ones say. Several ticks, or rounds of reads, may have passed since the last message left.
-        let is_said_again = |message: &crate::Message| {
+        // A new heartbeat supersedes those that are still queued. Several ticks, or read rounds, may have passed since the last `ready`.
+        let is_superseded = |message: &crate::Message| {
             matches!(message.body, Body::Heartbeat { .. }) && self.progress.contains_key(&message.to)
         };
-        state.out.messages.retain(|message| !is_said_again(message));
+        state.out.messages.retain(|message| !is_superseded(message));
         for (id, progress) in &mut self.progress {
             // Planted: commit-beyond-match.
             let known = if planted::is("commit-beyond-match") { state.log.last() } else { progress.matched };
@@ -82,7 +81,7 @@ impl Leader {
             let terms = state.log.history().and_then(|history| history.terms(progress.compared));
             let context = match (self.reads.context(), terms) {
                 (None, None) => Context::default(),
-                (round, terms) => Beat::Round { number: round.unwrap_or(0), terms, synced: None }.encode(),
+                (round, terms) => HeartbeatContext::Round { number: round.unwrap_or(0), terms, synced: None }.encode(),
             };
             let body = Body::Heartbeat { commit, context };
             state.out.messages.push(crate::Message { to: *id, from: me, term, body });
@@ -92,7 +91,7 @@ impl Leader {
     pub(crate) fn step(&mut self, state: &mut State, from: NodeId, body: Body) {
         // The sender is no member, or not any more.
         let Some(progress) = self.progress.get_mut(&from) else { return };
-        if body.is_answer() {
+        if body.is_response() {
             progress.silent = 0;
         }
         match body {
@@ -114,13 +113,13 @@ impl Leader {
                 progress.reject(index, hint, hint_term);
             }
             Body::HeartbeatResponse { context } => {
-                let beat = Beat::decode(&context);
-                if let Beat::Announcement(_) = beat {
+                let beat = HeartbeatContext::decode(&context);
+                if let HeartbeatContext::Announcement(_) = beat {
                     progress.announced.is_ignored = true;
                     return;
                 }
                 progress.heartbeat_echoed(state.log.last());
-                if let Beat::Round { number: round, terms, synced } = beat {
+                if let HeartbeatContext::Round { number: round, terms, synced } = beat {
                     if let Some(synced) = synced {
                         progress.announced.synced = progress.announced.synced.max((round, synced));
                     }
@@ -210,7 +209,7 @@ impl Leader {
         }
     }
 
-    /// Gives up snapshots of which nothing was heard for too long.
+    /// Gives up on snapshots that have had no report or acknowledgement for too long.
     pub(crate) fn tick_snapshots(&mut self, state: &State) {
         let limit = state.config.limits.snapshot_ticks;
         for progress in self.progress.values_mut() {

@@ -43,8 +43,7 @@ impl Raft {
         true
     }
 
-    /// Tells `to` to campaign at once, although it may lack entries. For a leader whose appends do not arrive, so that
-    /// [`Raft::transfer_leader`] would never complete. As in any election, entries that are not committed may be lost.
+    /// Instructs `to` to campaign at once, although it may lack entries. This is for a leader whose appends do not arrive, so that [`Raft::transfer_leader`] would never complete. As in any election, entries that are not committed may be lost.
     pub fn resign(&mut self, to: NodeId) {
         if matches!(&self.role, Role::Leader(leader) if leader.progress.contains_key(&to)) {
             self.state.dirty = true;
@@ -68,9 +67,7 @@ impl Raft {
         }
     }
 
-    /// The voter among `candidates` that should follow this leader. It is recently heard, has all committed entries, is
-    /// preferred, is ranked, and has the most entries, in this order of importance. A leader that transfers its leadership
-    /// by itself uses the same order. `None` if this member does not lead.
+    /// The voter among `candidates` that should succeed this leader. In this order of importance, it has responded recently, has all committed entries, is preferred, is ranked, and has the most entries. A leader that transfers its leadership by itself uses the same order. `None` if this member does not lead.
     pub fn successor(&self, candidates: &[NodeId]) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else { return None };
         leader.best_successor(&self.state, |id, _| candidates.contains(&id))

@@ -1,18 +1,15 @@
 //! A simulator for your own program: for its disk, its state machine and the loop that carries out what
 //! [`Raft::ready`] returns.
 //!
-//! It runs four members of your program in one thread, with a network that loses and delays messages, cuts links, and
-//! separates leaders that have entries which nobody else has. Members crash and restart, and one joins later. A run
-//! follows from its seed.
+//! It runs four members of your program in one thread, with a network that loses and delays messages, cuts links, and isolates leaders that have entries which no other member has. Members crash and restart, and one joins later. A run is determined by its seed.
 //!
 //! | what is checked | when |
 //! |---|---|
 //! | what a member has promised survives a crash: term, vote and log | after each write: the simulator starts your program a second time with a copy of its files |
-//! | the state machine depends on the log alone | whenever two members, or two lives of one, have applied the same entries |
+//! | the state machine depends on the log alone | whenever two members, or two processes of one member, have applied the same entries |
 //! | members go on working | at the end, when all run and all links work |
 //!
-//! The message says what was promised and what a restart finds. A missing sync is not found, since a crash of your program
-//! does not lose what the operating system has taken.
+//! A failure reports what was promised and what a restart finds. A missing sync is not found, since a crash of your program does not lose what the operating system has accepted.
 //!
 //! ```
 //! # use raft::{ConfChangeV2, Message, NodeId, Raft, Stored};
@@ -78,27 +75,27 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fmt, fs, io};
-use witness::Picture;
+use witness::CrashImage;
 pub(crate) use witness::Witness;
 
-/// The first members. One more joins.
-const FOUNDERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+/// The initial members. One more joins.
+const INITIAL_MEMBERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 const JOINER: NodeId = NodeId(4);
 
-/// Ticks with faults, and ticks without in which all members must come to the same state.
+/// The ticks with faults, and then the ticks without faults in which all members must reach the same state.
 const TICKS: u64 = 300;
 const CALM_TICKS: u64 = 120;
 
 /// One member of the program that is tested.
 pub trait Member: Sized {
-    /// Starts member `id`, for the first time or again, with what is in `directory`, which exists. `founders` are for
+    /// Starts member `id`, for the first time or again, with what is in `directory`, which exists. `initial_members` are for
     /// [`Raft::start`].
     ///
     /// # Errors
-    /// If it does not start. That ends the test, since nothing but the program itself has written there.
-    fn start(id: NodeId, founders: &[NodeId], directory: &Path) -> Result<Self, Box<dyn Error>>;
+    /// If the member does not start. That fails the test, since only the program itself has written to the directory.
+    fn start(id: NodeId, initial_members: &[NodeId], directory: &Path) -> Result<Self, Box<dyn Error>>;
 
-    /// Its raft. The simulator calls `tick`, `step` and `propose`.
+    /// The member's Raft. The simulator calls `tick`, `step` and `propose`.
     fn raft(&mut self) -> &mut Raft;
 
     /// Carries out all that [`Raft::ready`] returns, until it returns nothing, and returns the messages for other members
@@ -139,7 +136,7 @@ pub fn run<M: Member>(seed: u64) -> Result<(), Broken> {
     let directory = std::env::temp_dir().join(name);
     let mut world = World::<M>::new(seed, directory);
     let result = world.run();
-    // What is left there harms nobody.
+    // A leftover temporary directory is harmless.
     let _ = fs::remove_dir_all(&world.directory);
     result.map_err(|what| Broken { seed, tick: world.now, what })
 }
@@ -147,9 +144,9 @@ pub fn run<M: Member>(seed: u64) -> Result<(), Broken> {
 /// A promise that the program has broken.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broken {
-    /// The seed that shows it again.
+    /// The seed that reproduces the failure.
     pub seed: u64,
-    /// The time at which it was found, in ticks.
+    /// The time at which the failure was found, in ticks.
     pub tick: u64,
     /// What was promised, and what is found instead.
     pub what: String,
@@ -164,7 +161,7 @@ impl fmt::Display for Broken {
 impl Error for Broken {}
 
 struct Node<M> {
-    /// None while it is down.
+    /// `None` while the member is down.
     member: Option<M>,
     restart_at: u64,
 }
@@ -198,12 +195,12 @@ impl<M: Member> World<M> {
     }
 
     fn run(&mut self) -> Result<(), String> {
-        for id in FOUNDERS {
+        for id in INITIAL_MEMBERS {
             self.start(id)?;
         }
         while self.now < TICKS {
             self.now += 1;
-            self.cause_trouble()?;
+            self.inject_faults()?;
             self.tick()?;
         }
         self.cut.clear();
@@ -236,7 +233,7 @@ impl<M: Member> World<M> {
         let home = self.home(id);
         fs::create_dir_all(&home).map_err(|error| format!("{}: {error}", home.display()))?;
         let mut member =
-            M::start(id, &FOUNDERS, &home).map_err(|error| format!("member {id} does not start: {error}"))?;
+            M::start(id, &INITIAL_MEMBERS, &home).map_err(|error| format!("member {id} does not start: {error}"))?;
         let seed = self.rng.next();
         let catch_up = 1 + self.rng.below(20);
         member.raft().simulate(seed, catch_up, Witness::new(home));
@@ -254,7 +251,7 @@ impl<M: Member> World<M> {
         ids[self.rng.below(ids.len() as u64) as usize]
     }
 
-    fn cause_trouble(&mut self) -> Result<(), String> {
+    fn inject_faults(&mut self) -> Result<(), String> {
         if self.one_in(3) {
             self.propose();
         }
@@ -263,7 +260,7 @@ impl<M: Member> World<M> {
             let alone = if self.one_in(3) { None } else { self.leader() };
             let alone = alone.unwrap_or_else(|| self.any_member());
             let until = self.now + 5 + self.rng.below(80);
-            for other in FOUNDERS.into_iter().chain([JOINER]).filter(|other| *other != alone) {
+            for other in INITIAL_MEMBERS.into_iter().chain([JOINER]).filter(|other| *other != alone) {
                 self.cut.insert((alone, other), until);
                 self.cut.insert((other, alone), until);
             }
@@ -323,7 +320,7 @@ impl<M: Member> World<M> {
                 _ => {}
             }
         }
-        // Answers may arrive in the same tick, but not without end.
+        // Responses may arrive in the same tick, for a limited number of exchanges.
         for _ in 0..10 {
             let (arriving, later): (Vec<_>, Vec<_>) =
                 std::mem::take(&mut self.network).into_iter().partition(|(at, _)| *at <= now);
@@ -349,21 +346,21 @@ impl<M: Member> World<M> {
         Ok(())
     }
 
-    /// Lets a member do its work, and checks it. With `crash` it ends in the middle, after one of its writes.
+    /// Lets a member do its work, and checks it. With `crash`, the member stops midway, after one of its writes.
     fn work(&mut self, id: NodeId, crash: bool) -> Result<(), String> {
         let Some(mut member) = self.nodes.get_mut(&id).and_then(|node| node.member.take()) else {
             return Ok(());
         };
         let mut messages = member.work().map_err(|error| format!("member {id} stops: {error}"))?;
-        let mut pictures = member.raft().pictures();
-        for picture in &pictures {
-            self.check_restart(id, picture)?;
+        let mut images = member.raft().images();
+        for image in &images {
+            self.check_restart(id, image)?;
         }
         self.check_state(id, &mut member)?;
         if crash {
             drop(member);
-            if !pictures.is_empty() {
-                let last = pictures.swap_remove(self.rng.below(pictures.len() as u64) as usize);
+            if !images.is_empty() {
+                let last = images.swap_remove(self.rng.below(images.len() as u64) as usize);
                 messages.truncate(last.sent);
                 last.files.write(&self.home(id)).map_err(|error| error.to_string())?;
             }
@@ -384,7 +381,7 @@ impl<M: Member> World<M> {
             return;
         }
         let delay = if !calm && self.one_in(10) { self.rng.below(15) } else { 0 };
-        // A member tells the leader how its snapshots fare; here they arrive or are lost like any message.
+        // A real host reports whether a snapshot has arrived. Here it is always reported as arrived, and may then be lost like any message.
         if let Body::Snapshot(_) = message.body {
             let to = message.to;
             if let Some(sender) = self.nodes.get_mut(&message.from).and_then(|node| node.member.as_mut()) {
@@ -394,21 +391,21 @@ impl<M: Member> World<M> {
         self.network.push((self.now + delay, message));
     }
 
-    /// Starts the program a second time, with the files that it had when it said that a write was durable.
-    fn check_restart(&self, id: NodeId, picture: &Picture) -> Result<(), String> {
+    /// Starts the program a second time, with the files that it had when it reported a write as durable.
+    fn check_restart(&self, id: NodeId, image: &CrashImage) -> Result<(), String> {
         let home = self.directory.join("restart");
-        picture.files.write(&home).map_err(|error: io::Error| error.to_string())?;
-        let broken = match M::start(id, &FOUNDERS, &home) {
-            Ok(mut restarted) => picture.promise.broken(restarted.raft()),
+        image.files.write(&home).map_err(|error: io::Error| error.to_string())?;
+        let broken = match M::start(id, &INITIAL_MEMBERS, &home) {
+            Ok(mut restarted) => image.promise.broken(restarted.raft()),
             Err(error) => Some(format!("a restart fails: {error}")),
         };
-        let write = picture.promise.write();
+        let write = image.promise.write();
         broken.map_or(Ok(()), |what| {
             Err(format!("member {id} said that write {write} was durable, but {what}"))
         })
     }
 
-    /// Compares the state with that of other members, and of earlier lives of this one, at the same index.
+    /// Compares the state with that of other members, and of earlier processes of this one, at the same index.
     fn check_state(&mut self, id: NodeId, member: &mut M) -> Result<(), String> {
         let (applied, state) = (member.raft().status().applied, member.state());
         let (first, expected) = self.states.entry(applied).or_insert_with(|| (id, state.clone()));
@@ -447,7 +444,7 @@ impl<M: Member> World<M> {
 }
 
 impl Raft {
-    /// Makes this member's chances follow from a seed, and its limits small, so that they are reached.
+    /// Derives this member's random numbers from a seed, and makes its limits small, so that they are reached.
     fn simulate(&mut self, seed: u64, catch_up_entries: u64, witness: Witness) {
         self.state.rng = Rng::new(seed);
         self.state.incarnation = self.state.rng.next();
@@ -456,7 +453,7 @@ impl Raft {
         self.state.witness = Some(Box::new(witness));
     }
 
-    fn pictures(&mut self) -> Vec<Picture> {
+    fn images(&mut self) -> Vec<CrashImage> {
         self.state.witness.as_mut().map(|witness| witness.take()).unwrap_or_default()
     }
 }

@@ -1,5 +1,4 @@
-//! Takes a picture of a member's files whenever the member says that a write is durable, and compares what a restart would
-//! find there with what the member has promised.
+//! Copies a member's files whenever the member reports a write as durable, and compares what a restart would find there with what the member has promised.
 
 use crate::log::Log;
 use crate::raft::Raft;
@@ -8,20 +7,20 @@ use std::fmt::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// A part of [`Raft`] while the simulator runs.
+/// The observer that a [`Raft`] calls at each durable write while the simulator runs it.
 #[derive(Debug)]
 pub(crate) struct Witness {
     directory: PathBuf,
-    pictures: Vec<Picture>,
+    images: Vec<CrashImage>,
     /// Messages that raft has returned since the last call of [`Witness::take`].
     sent: usize,
 }
 
-/// The files of a member at the moment when it says that a write is durable.
+/// The files of a member at the time when it reports a write as durable.
 #[derive(Debug)]
-pub(crate) struct Picture {
+pub(crate) struct CrashImage {
     pub(crate) files: Files,
-    /// The messages that had left by then.
+    /// The number of messages that had been sent by then.
     pub(crate) sent: usize,
     pub(crate) promise: Promise,
 }
@@ -40,7 +39,7 @@ pub(crate) struct Promise {
 
 impl Witness {
     pub(crate) fn new(directory: PathBuf) -> Witness {
-        Witness { directory, pictures: Vec::new(), sent: 0 }
+        Witness { directory, images: Vec::new(), sent: 0 }
     }
 
     pub(crate) fn sent(&mut self, messages: usize) {
@@ -57,17 +56,17 @@ impl Witness {
             whole: log.writes.last_synced().is_none(),
         };
         let files = Files::read(&self.directory).unwrap_or_default();
-        self.pictures.push(Picture { files, sent: self.sent, promise });
+        self.images.push(CrashImage { files, sent: self.sent, promise });
     }
 
-    pub(crate) fn take(&mut self) -> Vec<Picture> {
+    pub(crate) fn take(&mut self) -> Vec<CrashImage> {
         self.sent = 0;
-        std::mem::take(&mut self.pictures)
+        std::mem::take(&mut self.images)
     }
 }
 
 impl Promise {
-    /// What `restarted` lacks of this promise.
+    /// Describes what `restarted` lacks of this promise, if anything.
     pub(crate) fn broken(&self, restarted: &Raft) -> Option<String> {
         let found = restarted.hard_state();
         let (index, term) = self.last;
@@ -135,7 +134,7 @@ impl Files {
         Ok(Files(files))
     }
 
-    /// Makes them the only files below `directory`.
+    /// Makes these files the only ones below `directory`.
     pub(crate) fn write(&self, directory: &Path) -> io::Result<()> {
         if directory.exists() {
             fs::remove_dir_all(directory)?;

@@ -1,9 +1,9 @@
-//! Applies commands about users, roles and authentication, whose permissions were checked before.
+//! Applies commands about users, roles and authentication, after the caller's permissions have been checked.
 
 use std::time::Duration;
 
 use api::etcdserverpb::InternalAuthenticateRequest;
-use auth::{Ends, Error};
+use auth::{Revocation, Error};
 
 use crate::command::Authentication;
 use crate::machine::Machine;
@@ -11,7 +11,7 @@ use crate::rejection::Rejection;
 use crate::reply::AuthReply;
 
 impl Machine {
-    /// Hashes the plain password in a command of etcd 3.4 with this request ID. That is slow, so a command that fails is left alone.
+    /// etcd 3.4 logs passwords in plain text. If `command` has such a password, replaces it by its hash, with a salt that derives from the request `id` and the applied index. Hashing is slow, so it is skipped for a command that will be rejected.
     pub(crate) fn hash_plain_password(&self, command: &mut Authentication, id: u64) {
         let exists = |name: &str| self.auth.read(|store| store.has_user(name));
         let (password, hashed) = match command {
@@ -28,7 +28,7 @@ impl Machine {
         auth::hash_plain_password(password, hashed, [id, self.applied().0.0]);
     }
 
-    /// `now` only affects when a token expires, in memory.
+    /// Applies a command about users, roles or logins. `now` only sets the expiry of a token, which is kept in memory.
     pub(crate) fn authenticate(
         &mut self,
         command: Authentication,
@@ -42,16 +42,16 @@ impl Machine {
             A::Status => Ok(AuthReply::Status { enabled: auth.is_enabled(), revision: auth.revision() }),
             A::Enable => auth.change(|store| done(store.enable().map(drop))),
             A::Disable => {
-                let ends = |was_on: &bool| if *was_on { Ends::AllTokens } else { Ends::Nothing };
-                auth.change_and_end(|store| store.disable(), ends);
+                let revocation = |was_on: &bool| if *was_on { Revocation::AllTokens } else { Revocation::Nothing };
+                auth.change_and_revoke(|store| store.disable(), revocation);
                 Ok(AuthReply::Done)
             }
             A::UserAdd(request) => auth.change(|store| done(store.add_user(request))),
             A::UserDelete(request) => {
-                done(auth.change_and_end(|store| store.delete_user(&request.name), ends_of(&request.name)))
+                done(auth.change_and_revoke(|store| store.delete_user(&request.name), revocation_of(&request.name)))
             }
             A::UserChangePassword(request) => {
-                done(auth.change_and_end(|store| store.change_password(request), ends_of(&request.name)))
+                done(auth.change_and_revoke(|store| store.change_password(request), revocation_of(&request.name)))
             }
             A::UserGrantRole(request) => {
                 auth.change(|store| done(store.grant_role(&request.user, &request.role)))
@@ -76,8 +76,7 @@ impl Machine {
         Ok(reply?)
     }
 
-    /// Assigns a simple token to its user. The member that received the request checked the password and drew
-    /// the token's letters.
+    /// Assigns a simple token to its user. The member that received the request checked the password and generated the token's random part.
     fn token(
         &mut self,
         request: &InternalAuthenticateRequest,
@@ -100,7 +99,7 @@ impl Machine {
     }
 }
 
-/// The tokens that end if a change of this user succeeds.
-fn ends_of<'a>(user: &'a str) -> impl FnOnce(&Result<(), Error>) -> Ends<'a> {
-    move |changed| if changed.is_ok() { Ends::TokensOf(user) } else { Ends::Nothing }
+/// Returns a function that maps the result of a change of `user` to the tokens to revoke: the user's tokens on success, and none on failure.
+fn revocation_of<'a>(user: &'a str) -> impl FnOnce(&Result<(), Error>) -> Revocation<'a> {
+    move |changed| if changed.is_ok() { Revocation::TokensOf(user) } else { Revocation::Nothing }
 }

@@ -1,7 +1,6 @@
-//! Validates the form of requests before they are proposed or read, independent of the state.
+//! Validates requests before they are proposed or served, independent of the state.
 //!
-//! The order of checks and the errors are etcd 3.7.1's. 3.5.1 ignores unknown sort orders and targets, and
-//! has no `RangeStream`.
+//! The order of checks and the errors are etcd 3.7.1's. etcd 3.5.1 ignores unknown sort orders and targets, and has no `RangeStream`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Bound;
@@ -81,7 +80,7 @@ pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), Rejection> {
 /// [`Rejection::TooManyOps`], the errors of the parts, [`Rejection::KeyNotFound`] for an empty operation, and
 /// last [`Rejection::DuplicateKey`].
 pub fn txn(request: &TxnRequest, max_ops: usize) -> Result<(), Rejection> {
-    form(request, max_ops)?;
+    check_parts(request, max_ops)?;
     Writes::of(&request.success)?;
     Writes::of(&request.failure)?;
     Ok(())
@@ -89,7 +88,7 @@ pub fn txn(request: &TxnRequest, max_ops: usize) -> Result<(), Rejection> {
 
 /// Each of a transaction's three lists may have `max_ops` elements. For a nested transaction the limit is
 /// reduced by the length of its parent's longest list.
-fn form(request: &TxnRequest, max_ops: usize) -> Result<(), Rejection> {
+fn check_parts(request: &TxnRequest, max_ops: usize) -> Result<(), Rejection> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let Some(left) = max_ops.checked_sub(longest) else { return Err(Rejection::TooManyOps) };
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
@@ -99,7 +98,7 @@ fn form(request: &TxnRequest, max_ops: usize) -> Result<(), Rejection> {
         Some(Request::RequestRange(request)) => range(request),
         Some(Request::RequestPut(request)) => put(request),
         Some(Request::RequestDeleteRange(request)) => delete_range(request),
-        Some(Request::RequestTxn(request)) => form(request, left),
+        Some(Request::RequestTxn(request)) => check_parts(request, left),
         None => Err(Rejection::KeyNotFound),
     })
 }
@@ -115,8 +114,7 @@ impl<'a> Writes<'a> {
     /// Two puts of one key conflict, and so do a put and a deletion of its key; two deletions do not. The
     /// branches of a nested transaction exclude each other, so they may write the same key.
     ///
-    /// A deletion in a nested transaction conflicts with puts of later nested transactions and of its parent,
-    /// but not with puts of earlier ones, as in etcd.
+    /// A deletion in a nested transaction conflicts with puts of later nested transactions and of its parent, but not with puts of earlier nested transactions, as in etcd.
     fn of(ops: &'a [RequestOp]) -> Result<Self, Rejection> {
         let mut writes = Writes::default();
         for op in ops {
@@ -166,37 +164,37 @@ impl<'a> Writes<'a> {
 #[derive(Clone, Copy)]
 enum End<'a> {
     /// Excludes this key.
-    Before(&'a [u8]),
+    Excluded(&'a [u8]),
     /// Includes this key.
-    With(&'a [u8]),
+    Included(&'a [u8]),
     /// The interval has no end.
-    Nowhere,
+    Unbounded,
 }
 
 impl End<'_> {
     fn admits(&self, key: &[u8]) -> bool {
         match self {
-            End::Before(end) => key < *end,
-            End::With(last) => key <= *last,
-            End::Nowhere => true,
+            End::Excluded(end) => key < *end,
+            End::Included(last) => key <= *last,
+            End::Unbounded => true,
         }
     }
 }
 
 impl<'a> End<'a> {
-    /// The bound for intervals that begin before this end.
+    /// The upper bound for the starts of the intervals that overlap or touch an interval with this end.
     fn bound(self) -> Bound<&'a [u8]> {
         match self {
-            End::Before(key) | End::With(key) => Bound::Included(key),
-            End::Nowhere => Bound::Unbounded,
+            End::Excluded(key) | End::Included(key) => Bound::Included(key),
+            End::Unbounded => Bound::Unbounded,
         }
     }
 
     fn later(self, other: Self) -> Self {
         let place = |end| match end {
-            End::Before(key) => (false, key, false),
-            End::With(key) => (false, key, true),
-            End::Nowhere => (true, [].as_slice(), true),
+            End::Excluded(key) => (false, key, false),
+            End::Included(key) => (false, key, true),
+            End::Unbounded => (true, [].as_slice(), true),
         };
         if place(self) >= place(other) { self } else { other }
     }
@@ -210,11 +208,11 @@ impl<'a> Intervals<'a> {
     /// Adds the range of a deletion.
     fn insert(&mut self, key: &'a [u8], range_end: &'a [u8]) {
         if range_end.is_empty() {
-            self.add(key, End::With(key));
+            self.add(key, End::Included(key));
         } else if range_end == [0] {
-            self.add(key, End::Nowhere);
+            self.add(key, End::Unbounded);
         } else if key < range_end {
-            self.add(key, End::Before(range_end));
+            self.add(key, End::Excluded(range_end));
         }
     }
 
@@ -356,7 +354,7 @@ mod tests {
 
     #[test]
     fn many_nested_deletions_are_checked_quickly() {
-        // 64 transactions with 63 operations each: a quadratic walk per key would be felt.
+        // 64 transactions with 63 operations each: a quadratic search per key would be measurably slow.
         let nested = |i: u32| {
             let key = |j: u32| Bytes::from(format!("{i:04}/{j:04}"));
             let delete = |j| DeleteRangeRequest { key: key(j), range_end: key(j + 1), prev_kv: false };

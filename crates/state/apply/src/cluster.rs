@@ -1,8 +1,6 @@
 //! The members of the cluster and its version.
 //!
-//! They are one record in memory, which only the applying thread changes. Each change returns the rows that
-//! make it durable in the same batch. The raft configuration is part of the record, so that the two can be
-//! compared.
+//! Both are in one value in memory, [`Cluster`], which only the applying thread changes. Each change returns the rows that make it durable in the same batch. The raft configuration is part of that value, so that it can be checked against the member list.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,8 +28,7 @@ pub struct Cluster {
     pub members: BTreeMap<u64, Member>,
     /// The ids of removed members, which must not be used again.
     pub removed: BTreeSet<u64>,
-    /// The removed members that were to return without their data, by their former ids. Members that ran etcd or an earlier
-    /// release at the time lack the record, so it must not be compared between members.
+    /// The members that were removed for a repair and return under a new ID, by their former IDs. A member that ran etcd or an earlier release at the time lacks this record, so consistency checks between members must ignore it.
     pub repairs: BTreeMap<u64, Repair>,
     /// The cluster version, as `major.minor.patch`; `None` until the first leader has set it.
     pub version: Option<String>,
@@ -39,19 +36,18 @@ pub struct Cluster {
     pub downgrade: Option<Downgrade>,
     /// The raft configuration.
     pub conf_state: ConfState,
-    /// The incarnation and the fence. Like `repairs`, it must not be compared between members.
+    /// The incarnation and the fence. Members that ran etcd may lack them, so consistency checks between members must ignore them.
     pub lineage: Lineage,
-    /// Tenants and compaction floors. Nor must they.
+    /// Tenants and compaction floors. Consistency checks between members must ignore them too.
     pub tenancy: Tenancy,
-    /// Where the backups are, and how they are protected. It must not be compared between members either.
+    /// Where the backups are, and how they are protected. Consistency checks between members must ignore this record too.
     pub backups: backups::Record,
 }
 
 impl Cluster {
-    /// The version of the storage layout, which follows the cluster version. It is 3.5.0 for versions that
-    /// store none.
+    /// The version of the storage layout, which follows the cluster version. It is 3.5.0 for cluster versions before 3.6, which store none.
     pub fn storage_version(&self) -> &str {
-        self.version.as_deref().filter(|version| notes_storage_version(version)).unwrap_or("3.5.0")
+        self.version.as_deref().filter(|version| stores_storage_version(version)).unwrap_or("3.5.0")
     }
 
     /// The voting members' ids.
@@ -156,9 +152,7 @@ impl Cluster {
         ))
     }
 
-    /// Changes the records of a snapshot to match the raft configuration that came with it: some versions of
-    /// etcd store a promoted member as a learner, or keep the row of a removed one. Returns the changes of
-    /// the tables.
+    /// Changes the records of a snapshot to match the raft configuration that came with it: some versions of etcd store a promoted member as a learner, or keep the row of a removed member. Returns the changes of the tables.
     ///
     /// # Errors
     /// A member of the configuration has no record.
@@ -183,24 +177,24 @@ impl Cluster {
     /// Applies a configuration change.
     ///
     /// # Errors
-    /// In etcd's order of checks, raft's own last. Nothing has changed then.
-    pub(crate) fn change(&mut self, change: &ConfChange) -> Result<Vec<TableOp>, Refused> {
+    /// The first check that fails, in etcd's order, with raft's own checks last. The cluster is unchanged then.
+    pub(crate) fn change(&mut self, change: &ConfChange) -> Result<Vec<TableOp>, ChangeError> {
         let id = change.change.node.0;
         if self.removed.contains(&id) {
             return Err(Rejection::MemberRemoved.into());
         }
         let member = match change.change.kind {
             kind @ (ChangeKind::AddNode | ChangeKind::AddLearnerNode) => {
-                let context: ChangeContext = from_json(&change.context).ok_or(Refused::UNREADABLE)?;
+                let context: ChangeContext = from_json(&change.context).ok_or(ChangeError::UNREADABLE)?;
                 let new = context.member;
                 Some(if context.is_promote { self.promoted(id, kind)? } else { self.added(id, kind, new)? })
             }
             ChangeKind::UpdateNode => {
                 let old = self.members.get(&id).ok_or(Rejection::MemberNotFound)?;
-                let new: Member = from_json(&change.context).ok_or(Refused::UNREADABLE)?;
+                let new: Member = from_json(&change.context).ok_or(ChangeError::UNREADABLE)?;
                 self.check_urls(id, &new.peer_urls)?;
                 if new.id != id {
-                    return Err(Refused::CONTRADICTION);
+                    return Err(ChangeError::CONTRADICTION);
                 }
                 Some(Member { peer_urls: new.peer_urls, ..old.clone() })
             }
@@ -210,8 +204,8 @@ impl Cluster {
             }
         };
         self.conf_state = self.conf_state.changed(&change.clone().into()).map_err(|error| match error {
-            MembershipError::NoVoters => Refused::Rejected(Rejection::NoVoters),
-            _ => Refused::CONTRADICTION,
+            MembershipError::NoVoters => ChangeError::Rejected(Rejection::NoVoters),
+            _ => ChangeError::CONTRADICTION,
         })?;
         let Some(member) = member else {
             let [deleted, mut removed] = self.remove(id);
@@ -244,33 +238,33 @@ impl Cluster {
     /// learners.
     ///
     /// The limit is a flag of each member. It is not checked when entries are applied, because members with
-    /// different flags would get different configurations. etcd does check it then: see [`crate::Doubts`].
+    /// different flags would get different configurations. etcd does check it then: see [`crate::UndecidedConfChanges`].
     ///
     /// # Errors
     /// The rejection that applying the change would return, or [`Rejection::TooManyLearners`].
     pub fn check(&self, change: &ConfChange, max_learners: usize) -> Result<(), Rejection> {
         let mut after = self.clone();
         after.change(change).map_err(|refused| match refused {
-            Refused::Rejected(rejection) => rejection,
-            Refused::NotUnderstood(what) => Rejection::Unsupported(what),
+            ChangeError::Rejected(rejection) => rejection,
+            ChangeError::NotUnderstood(what) => Rejection::Unsupported(what),
         })?;
         let (before, after) = (self.count_learners(), after.count_learners());
         if after > before && after > max_learners { Err(Rejection::TooManyLearners) } else { Ok(()) }
     }
 
-    fn promoted(&self, id: u64, kind: ChangeKind) -> Result<Member, Refused> {
+    fn promoted(&self, id: u64, kind: ChangeKind) -> Result<Member, ChangeError> {
         let member = self.members.get(&id).ok_or(Rejection::MemberNotFound)?;
         if !member.is_learner {
             return Err(Rejection::MemberNotLearner.into());
         }
         if kind != ChangeKind::AddNode {
-            return Err(Refused::CONTRADICTION);
+            return Err(ChangeError::CONTRADICTION);
         }
         Ok(Member { is_learner: false, ..member.clone() })
     }
 
-    fn added(&self, id: u64, kind: ChangeKind, new: Member) -> Result<Member, Refused> {
-        // It might not honour the fence.
+    fn added(&self, id: u64, kind: ChangeKind, new: Member) -> Result<Member, ChangeError> {
+        // A fenced cluster accepts no new member, which might run a version that ignores the fence.
         if self.lineage.fence.is_some() {
             return Err(Rejection::Fenced.into());
         }
@@ -278,9 +272,9 @@ impl Cluster {
             return Err(Rejection::MemberExists.into());
         }
         self.check_urls(id, &new.peer_urls)?;
-        // The context must describe the member of the change, with the vote that raft gives it. Raft uses id 0 for "no node".
+        // The context must describe the member of the change, with the same role (voter or learner). Raft uses id 0 for "no node".
         if id == 0 || new.id != id || new.is_learner != (kind == ChangeKind::AddLearnerNode) {
-            return Err(Refused::CONTRADICTION);
+            return Err(ChangeError::CONTRADICTION);
         }
         Ok(new)
     }
@@ -322,7 +316,7 @@ impl Cluster {
         row
     }
 
-    /// The raft configuration in etcd's JSON, for the seal.
+    /// The raft configuration in etcd's JSON, which is stored with a sealed batch.
     pub(crate) fn conf_state_json(&self) -> bytes::Bytes {
         write_conf_state(&self.conf_state)
     }
@@ -347,31 +341,30 @@ pub(crate) fn removed_row(id: u64) -> TableOp {
 }
 
 /// Why a configuration change was not made.
-pub(crate) enum Refused {
+pub(crate) enum ChangeError {
     /// All members reject it.
     Rejected(Rejection),
-    /// This version cannot interpret it and must stop.
+    /// This version of Cairn cannot interpret the change, so the member must stop. The text describes the change.
     NotUnderstood(&'static str),
 }
 
-impl Refused {
-    const UNREADABLE: Refused =
-        Refused::NotUnderstood("a membership change whose member data cannot be decoded");
-    const CONTRADICTION: Refused =
-        Refused::NotUnderstood("a membership change with inconsistent member data");
+impl ChangeError {
+    const UNREADABLE: ChangeError =
+        ChangeError::NotUnderstood("a membership change whose member data cannot be decoded");
+    const CONTRADICTION: ChangeError =
+        ChangeError::NotUnderstood("a membership change with inconsistent member data");
 }
 
-impl From<Rejection> for Refused {
+impl From<Rejection> for ChangeError {
     fn from(rejection: Rejection) -> Self {
-        Refused::Rejected(rejection)
+        ChangeError::Rejected(rejection)
     }
 }
 
-/// Checks that this version supports the cluster version `version`. It cannot interpret the entries and rows
-/// of a later one.
+/// Checks that this build of Cairn supports the cluster version `version`. It cannot interpret the entries and rows of a later cluster version.
 ///
 /// # Errors
-/// The reason why it does not.
+/// The version is malformed, or later than the supported one.
 pub(crate) fn check_version(version: &str) -> Result<(), String> {
     match number(version).filter(|_| is_version(version)) {
         None => Err(format!("an invalid cluster version ({version:?})")),
@@ -390,9 +383,8 @@ fn number(version: &str) -> Option<(u64, u64)> {
     parts.next().zip(parts.next())
 }
 
-/// Whether the state of a cluster with this version contains the version of the storage layout, which is then
-/// the same. etcd stores it since 3.6.
-pub(crate) fn notes_storage_version(version: &str) -> bool {
+/// Whether a cluster with this version stores a storage version, as etcd does since 3.6. The storage version then equals the cluster version.
+pub(crate) fn stores_storage_version(version: &str) -> bool {
     is_version(version) && number(version) >= Some((3, 6))
 }
 

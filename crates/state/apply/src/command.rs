@@ -1,9 +1,6 @@
 //! Decodes the commands in log entries.
 //!
-//! All members must apply an entry in the same way. So an entry that this version cannot read is not
-//! rejected: the member stops with a description of it, where etcd panics. This does not happen in a cluster
-//! with a supported version, because later versions propose new commands only when all members support them.
-//! Unknown fields of known requests are ignored, as in etcd.
+//! All members must apply an entry in the same way. So an entry that this version cannot read is not rejected: the member stops with a description of the entry (etcd panics in that case). This does not happen in a cluster with a supported version, because later versions propose new commands only when all members support them. Unknown fields of known requests are ignored, as in etcd.
 
 use std::sync::Arc;
 
@@ -79,14 +76,14 @@ pub(crate) enum Authentication {
     RoleList,
 }
 
-// The names of users and roles are keys in a snapshot.
+// A snapshot in etcd's format has the names of users and roles as bolt keys, so the two limits must agree.
 const _: () = assert!(NAME_BYTES == bolt::MAX_KEY);
 
 impl Command {
     /// Checks that members running etcd can store the result of the command.
     ///
     /// # Errors
-    /// The reason why they cannot.
+    /// The name of a new user or role is too long for etcd's database.
     pub(crate) fn fits_etcd(&self) -> Result<(), String> {
         let name = match self {
             Self::Authentication(Authentication::UserAdd(request)) => &request.name,
@@ -99,7 +96,7 @@ impl Command {
         }
     }
 
-    /// Whether a fence refuses the command: it changes what a promoted replica must have, or prepares older members.
+    /// Whether a fenced cluster refuses the command. It refuses changes of keys, leases, tenants and users, which the promoted replica would miss. It also refuses a downgrade, which would admit older members that ignore the fence.
     pub(crate) fn is_stopped_by_fence(&self) -> bool {
         use Authentication as A;
         match self {
@@ -128,7 +125,7 @@ impl Command {
         }
     }
 
-    /// The command's name in etcd's metrics, which have none for the status of authentication.
+    /// The command's label in etcd's metrics. etcd has no label for `AuthStatus`, which counts as unknown.
     pub(crate) fn op(&self) -> Op {
         match self {
             Self::Range(_) => Op::Range,
@@ -186,7 +183,7 @@ pub(crate) fn read(data: &Arc<[u8]>) -> Result<Request, String> {
     // A plain v2 request never decodes as an `InternalRaftRequest`: the string in its second field is
     // not a valid message. No request waits for it.
     let Ok(mut request) = raft_request::decode(Bytes::from_owner(Arc::clone(data))) else {
-        return match v2::bare(data) {
+        return match v2::decode_plain(data) {
             Some(request) => Ok(without_caller(0, v2::command(&request)?)),
             None => Err("data that cannot be decoded as a request".to_owned()),
         };
@@ -209,7 +206,7 @@ pub(crate) fn read(data: &Arc<[u8]>) -> Result<Request, String> {
     Ok(Request { id, caller, command })
 }
 
-/// The command in a request, if it is one of Cairn's own.
+/// Decodes one of Cairn's own commands, which are protobuf fields that etcd does not define. `None` if `data` has no such command.
 fn extension(data: &[u8]) -> Option<Command> {
     let LogExtension { state, fence } = LogExtension::decode(data).ok()?;
     if let Some(change) = fence.filter(|change| FenceAction::try_from(change.action).is_ok()) {
@@ -224,7 +221,7 @@ fn extension(data: &[u8]) -> Option<Command> {
 
 /// The command in a request. If several fields are set, the first in etcd's order counts.
 fn first_of(request: InternalRaftRequest) -> Option<Command> {
-    /// The first field that is set.
+    /// Returns from the enclosing function with the command of the first listed field that is set.
     macro_rules! first {
             ($($field:ident => $command:expr,)+) => {
                 $(if let Some(field) = request.$field { return Some($command(field)); })+

@@ -11,8 +11,8 @@ use mvcc::{KeyRange, RangeQuery};
 use crate::read::Reader;
 use crate::rejection::ReadFailure;
 
-/// The keys of a range that are read at once: together, the values of a store may not fit into memory.
-const KEYS: i64 = 128;
+/// How many keys a comparison of values reads at once. It reads in batches, because all values of a range may not fit into memory.
+const KEYS_PER_BATCH: i64 = 128;
 
 /// Whether all comparisons hold, each for every key of its range.
 pub(crate) fn all(reader: &impl Reader, compares: &[Compare]) -> Result<bool, ReadFailure> {
@@ -24,41 +24,41 @@ pub(crate) fn all(reader: &impl Reader, compares: &[Compare]) -> Result<bool, Re
     Ok(true)
 }
 
-/// A range without keys is compared as a key whose numbers are all zero, but a comparison of values fails.
+/// Whether one comparison holds for every key in its range. If the range has no keys, a comparison of values fails, and any other comparison is made against zero.
 fn holds(reader: &impl Reader, compare: &Compare) -> Result<bool, ReadFailure> {
     // The index holds everything but values.
-    let stored = CompareTarget::try_from(compare.target) == Ok(CompareTarget::Value);
-    let none = || !stored && one(compare, &KeyValue::default());
-    let mut left = match KeyRange::from_request(&compare.key, &compare.range_end) {
-        KeyRange::Key(key) => return Ok(reader.one(&key, stored)?.map_or_else(none, |kv| one(compare, &kv))),
+    let needs_value = CompareTarget::try_from(compare.target) == Ok(CompareTarget::Value);
+    let holds_without_keys = || !needs_value && holds_for_key(compare, &KeyValue::default());
+    let mut remaining = match KeyRange::from_request(&compare.key, &compare.range_end) {
+        KeyRange::Key(key) => return Ok(reader.read_key(&key, needs_value)?.map_or_else(holds_without_keys, |kv| holds_for_key(compare, &kv))),
         range => range,
     };
     let mut is_first = true;
-    if !stored {
+    if !needs_value {
         let (number, accepted) = (number(compare), accepted(compare));
-        let all = reader.all_keys(&left, |info| {
+        let all = reader.all_keys(&remaining, |info| {
             is_first = false;
             let numbers = [info.version, info.create_revision, info.mod_revision.main, info.lease];
             accepted.contains(number.map_or(Ordering::Equal, |(field, other)| numbers[field].cmp(&other)))
         })?;
-        return Ok(if is_first { none() } else { all });
+        return Ok(if is_first { holds_without_keys() } else { all });
     }
     loop {
-        let query = RangeQuery { limit: KEYS, ..RangeQuery::new(left.clone()) };
+        let query = RangeQuery { limit: KEYS_PER_BATCH, ..RangeQuery::new(remaining.clone()) };
         let found = reader.range(&query)?;
-        if !found.records.iter().all(|record| one(compare, &record.decode())) {
+        if !found.records.iter().all(|record| holds_for_key(compare, &record.decode())) {
             return Ok(false);
         }
         match found.records.last() {
-            Some(last) if found.more => left = after(&left, &last.key()),
-            None if is_first => return Ok(none()),
+            Some(last) if found.more => remaining = after(&remaining, &last.key()),
+            None if is_first => return Ok(holds_without_keys()),
             _ => return Ok(true),
         }
         is_first = false;
     }
 }
 
-/// The part of a range behind this key.
+/// The part of a range after this key.
 fn after(range: &KeyRange, key: &[u8]) -> KeyRange {
     let next = Bytes::from([key, &[0]].concat());
     match range {
@@ -69,7 +69,7 @@ fn after(range: &KeyRange, key: &[u8]) -> KeyRange {
 }
 
 /// Compares one key. A missing value counts as empty. As in etcd, both sides are equal for an unknown target.
-fn one(compare: &Compare, kv: &KeyValue) -> bool {
+fn holds_for_key(compare: &Compare, kv: &KeyValue) -> bool {
     let order = match number(compare) {
         Some((field, other)) => {
             [kv.version, kv.create_revision, kv.mod_revision, kv.lease][field].cmp(&other)
@@ -101,7 +101,7 @@ fn number(compare: &Compare) -> Option<(usize, i64)> {
     })
 }
 
-/// Whether a comparison holds for a key that is less, equal and greater.
+/// Whether a comparison holds if the key's field is less than, equal to, or greater than the operand, in this order.
 struct Accepted([bool; 3]);
 
 impl Accepted {
@@ -110,7 +110,7 @@ impl Accepted {
     }
 }
 
-/// As in etcd, an unknown result always holds.
+/// The orderings that satisfy the comparison's operator. As in etcd, an unknown operator is always satisfied.
 fn accepted(compare: &Compare) -> Accepted {
     Accepted(match CompareResult::try_from(compare.result) {
         Ok(CompareResult::Equal) => [false, true, false],

@@ -1,4 +1,4 @@
-//! The replicated state of Cairn's own features, which etcd lacks. None of it is in the core.
+//! The replicated state of Cairn's own features, which etcd lacks. A cluster with default settings does not depend on it for durability or linearizability.
 
 pub mod backups;
 pub(crate) mod lineage;

@@ -1,4 +1,4 @@
-//! Translates a member's state and the rest of its log for etcd, which knows neither floors nor fences.
+//! Translates a member's state and the rest of its log for an export to etcd, which knows neither floors nor fences.
 //!
 //! | in Cairn | for etcd |
 //! |---|---|
@@ -14,7 +14,7 @@ use api::raft_request;
 use backend::Table;
 use raft::{Entry, EntryKind};
 
-use crate::cluster::{Cluster, Refused};
+use crate::cluster::{Cluster, ChangeError};
 use crate::command::{self, Command, Request};
 use crate::extensions::lineage::Fence;
 use crate::extensions::tenancy::TenancyChange;
@@ -22,18 +22,18 @@ use crate::machine::read_change;
 use crate::rejection::{Failure, Rejection};
 use crate::snapshot::StateSnapshot;
 
-/// What a translation has found.
+/// What the operator should know about a translated state.
 #[derive(Debug)]
 pub struct Translated {
-    /// The fence at the end of the log. The result accepts writes nevertheless.
+    /// The fence at the end of the log. The exported state accepts writes nevertheless, since etcd has no fences.
     pub fence: Option<Fence>,
-    /// The result is compacted further than the cluster has compacted so far.
+    /// Whether floors became compactions, so that the export lacks history that the cluster still keeps.
     pub compacts: bool,
-    /// The member has no peer.
+    /// Whether the cluster has only one member.
     pub is_alone: bool,
 }
 
-/// Changes what `state` writes, and the `entries` that follow it. The store stays as it is.
+/// Translates the snapshot `state`, and the `entries` that follow it in place. Only the snapshot's output changes, and not the member's store.
 ///
 /// # Errors
 /// The store failed.
@@ -49,7 +49,7 @@ pub fn translate(state: &mut StateSnapshot, entries: &mut [Entry]) -> Result<Tra
         let empty = Entry { kind: EntryKind::Normal, data: [].into(), ..*entry };
         if entry.kind == EntryKind::ConfChange {
             let changed = read_change(&entry.data).map(|change| cluster.change(&change));
-            if matches!(changed, Ok(Err(Refused::Rejected(Rejection::Fenced)))) {
+            if matches!(changed, Ok(Err(ChangeError::Rejected(Rejection::Fenced)))) {
                 *entry = empty;
             }
             continue;

@@ -11,9 +11,7 @@
 //! rejection is an outcome like any other: the applied index moves. A [`Failure`] is local to one member,
 //! such as a disk error, and stops that member.
 //!
-//! The space quota is a flag of each member and therefore must not affect the state. A command above the
-//! quota takes effect; its answer is an error, and the member raises an alarm through the log, which then
-//! stops such commands on all members.
+//! The space quota is a flag of each member and therefore must not affect the state. A command above the quota takes effect; its response is an error, and the member raises an alarm through the log, which then stops such commands on all members.
 //!
 //! # Steps of an entry
 //!
@@ -23,20 +21,28 @@
 //!                            └────────── rejection ◄────────┘    (and the index moves in every case)
 //! ```
 //!
-//! [`Machine::seal`] ends a batch of entries: its rows and table changes reach the disk together with the
-//! index of its last entry, in one transaction. After a crash the machine opens at that index, and the log is
-//! applied from there.
+//! [`Machine::seal`] closes (*seals*) a batch of entries: its rows and table changes reach the disk together with the index of its last entry, in one transaction. After a crash the machine opens at that index, and the log is applied from there.
 //!
 //! # A transaction, by example
 //!
 //! ```text
 //! revision 5: a=1
 //! txn: if value(a) = 1 then put b=2; get b; delete a; get a
-//! answer at 6: succeeded, put (6), b=2 mod 6 (6), deleted 1 (6), nothing (6)
+//! response at 6: succeeded, put (6), b=2 mod 6 (6), deleted 1 (6), nothing (6)
 //! ```
 //!
 //! Comparisons read revision 5; each operation sees the changes of earlier ones; all changes are revision 6,
 //! with sub revisions 0 and 1. See [`txn`].
+//!
+//! # Terms
+//!
+//! - A *row* is an entry of one of the backend's *tables*, which are etcd's buckets.
+//! - A *replica* copies a cluster without being a member. Its *promotion* makes it the first member of a new cluster. The old cluster is then *fenced*: it refuses writes.
+//! - An *incarnation* is a random number that distinguishes clusters with the same cluster ID. A *forced start* is one with `--force-new-cluster`.
+//! - A *tenant* is a key prefix with its own quota. A *floor* is the revision up to which a client sees history as compacted, while `--keep-history` still retains it.
+//! - A *repair* replaces a member's corrupt data. A *conversion* rewrites etcd's data directory in Cairn's format.
+//! - The *lessor* holds the leases, as in etcd.
+//! - `planted::is` enables a deliberate bug, in test builds only, to prove that the tests detect it.
 //!
 //! # Overview
 //!
@@ -50,9 +56,9 @@
 //! | [`tenancy`] | tenants, and the compaction floors above the kept history |
 //! | [`snapshot`] | exports the state and installs that of another member |
 //! | [`for_etcd`] | translates floors and fences for an export to etcd |
-//! | [`restore`], [`take_over`] | begin a cluster from a backup, or continue from etcd's own data |
+//! | [`restore`], [`convert_from_etcd`] | begin a cluster from a backup, or convert etcd's own data |
 //! | [`recovery`] | what a restore, a forced start, a promotion, an empty start and an export may do |
-//! | [`Doubts`] | changes of members that etcd may have refused |
+//! | [`UndecidedConfChanges`] | configuration changes that etcd may have refused |
 //! | [`Sums`] | a running sum over all that was applied, and a checksum of users, roles, leases and members, by which members compare their states |
 //! | [`Shared`] | the handle for readers |
 #![forbid(unsafe_code)]
@@ -63,7 +69,7 @@ pub mod check;
 mod cluster;
 mod command;
 mod compare;
-mod doubts;
+mod undecided_conf_changes;
 mod extensions;
 pub mod for_etcd;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -84,7 +90,7 @@ pub mod snapshot;
 mod state_sum;
 mod sum;
 mod tables;
-mod takeover;
+mod conversion;
 pub mod txn;
 mod v2;
 mod v2_store;
@@ -92,7 +98,7 @@ mod v2_store;
 pub use alarms::Alarms;
 pub use api::cairnpb::{ChangeFence, FenceAction, StateChange};
 pub use cluster::Cluster;
-pub use doubts::{Correction, Doubts, Evidence};
+pub use undecided_conf_changes::{Correction, UndecidedConfChanges, Evidence};
 pub use extensions::lineage::{Fence, Lineage, Succession};
 pub use extensions::repair::{REPAIR_BLOCKED, Repair};
 pub use extensions::restore::{Restored, restore, restore_received};
@@ -106,4 +112,4 @@ pub use rejection::{ClientError, Failure, ReadFailure, Rejection};
 pub use reply::{Applied, AuthReply, Body, Outcome, Reply};
 pub use shared::{Published, Shared};
 pub use sum::{Agreement, Mark, STATE_FORMAT, SUM_FORMAT, Sums, compare_states, compare_sums};
-pub use takeover::{Membership, StoredMembers, is_v2, take_over};
+pub use conversion::{Membership, StoredMembers, is_v2, convert_from_etcd};

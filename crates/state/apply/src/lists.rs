@@ -1,8 +1,6 @@
 //! The records in the response to a command: listed while it is executed, and read afterwards.
 //!
-//! A short command can ask for the whole store many times, and every member executes it, also when it replays its WAL. So
-//! executing only finds the records in the index, and never waits for the disk to list them. The response is a [`LongBody`], and only
-//! the member that has the client reads its records: at once if they are short, and otherwise while it sends them.
+//! A short command can request the whole store many times, and every member executes it, also when it replays its WAL. So executing only finds the records in the index, and never waits for the disk to list them. The response is a [`LongBody`], and only the member that serves the client reads its records: at once if they are short, and otherwise while it sends them.
 //!
 //! Every range, put and deletion has one slot for records, numbered in the order of execution.
 
@@ -10,7 +8,7 @@ use std::sync::Arc;
 
 use api::etcdserverpb::TxnResponse;
 use api::etcdserverpb::response_op::Response;
-use api::limits::TXN_ANSWER_BYTES;
+use api::limits::TXN_RESPONSE_BYTES;
 use api::mvccpb::KeyValue;
 use mvcc::{RangeQuery, ReadError, Record, RecordList};
 
@@ -18,7 +16,7 @@ use crate::read::Reader;
 use crate::rejection::ReadFailure;
 use crate::reply::{Body, Reply};
 
-/// The most bytes of records that are read without a reservation of memory.
+/// Records of up to this many bytes in total are read at once, without reserving memory in the member's budget.
 const SHORT_BYTES: usize = 4 << 10;
 
 /// Collects the lists of one response.
@@ -26,19 +24,19 @@ pub(crate) struct Lists {
     /// The lists that are not empty, with their slots.
     lists: Vec<(usize, RecordList)>,
     slots: usize,
-    /// The size of the response if all records were read and decoded, and its limit.
+    /// The size that the response would have with all records read and decoded. If it exceeds `limit`, the response is an error.
     size: usize,
     limit: usize,
 }
 
 impl Lists {
-    /// For requests that read nothing twice, and so no more than the store has.
+    /// For a single range, put or deletion. Such a request lists each record at most once, so its response needs no limit.
     pub(crate) fn unlimited() -> Lists {
         Lists { lists: Vec::new(), slots: 0, size: 0, limit: usize::MAX }
     }
 
     pub(crate) fn of_txn() -> Lists {
-        Lists { limit: TXN_ANSWER_BYTES, ..Lists::unlimited() }
+        Lists { limit: TXN_RESPONSE_BYTES, ..Lists::unlimited() }
     }
 
     /// Leaves the next slot empty.
@@ -78,7 +76,7 @@ impl Lists {
 }
 
 impl Reply {
-    /// Reads the records of the response if they are short, unless that [must not wait](mvcc::without_waiting) and would.
+    /// Reads the records into the response if they are short. They stay unread if they are not cached and the caller [must not wait for the disk](mvcc::without_waiting).
     ///
     /// # Errors
     /// When the backend fails.

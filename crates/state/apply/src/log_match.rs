@@ -1,4 +1,4 @@
-//! Whether a database and a WAL belong to the same history. [`LogPosition`] explains the evidence.
+//! Checks whether a database and a WAL belong to the same history. Each flush of the database records the ID of the last applied request ([`LogPosition`]), and the WAL must have the same request at that position.
 
 use backend::LogPosition;
 use raft::Entry;
@@ -8,11 +8,11 @@ use crate::command;
 /// The result of comparing a database with a WAL that reaches its index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogMatch {
-    /// Both have the same last request.
+    /// The database and the WAL have the same last request.
     Same,
-    /// One of the two does not show its last request.
+    /// The database or the WAL does not show its last request, so nothing is proven.
     Unknown,
-    /// They have different last requests, so the WAL must not be applied to the database.
+    /// The database and the WAL have different last requests, so the WAL must not be applied to the database.
     Different,
 }
 

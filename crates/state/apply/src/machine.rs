@@ -21,7 +21,7 @@ use prost::Message;
 use raft::{Change, ChangeKind, ConfChange, ConfState, Entry, EntryKind, Index, NodeId, SnapshotMeta, Term};
 
 use crate::alarms::Alarms;
-use crate::cluster::{Cluster, Refused};
+use crate::cluster::{Cluster, ChangeError};
 use crate::command;
 use crate::permission;
 use crate::quota::{Quota, RECORD_NUMBERS};
@@ -68,7 +68,7 @@ pub struct Machine {
     state_sum: StateSum,
     growth: Arc<AtomicU64>,
     applied: (Index, Term),
-    /// See [`Seal::last_request`].
+    /// The ID of the last applied request, which each seal records: see [`Seal::last_request`].
     last_request: Option<u64>,
     sealed: Index,
     /// Changes of tables since the last seal.
@@ -95,7 +95,7 @@ impl Machine {
     ) -> Result<(Machine, Shared), Failure> {
         let mut lessor = Lessor::restore(options.lease, load_leases(&backend)?);
         for (key, lease) in opened.leases {
-            // As in etcd, a key whose lease does not exist has none.
+            // As in etcd, a key whose lease does not exist is attached to no lease, so the error is ignored.
             let _ = lessor.attach(LeaseId(lease), &key);
         }
         let lessor = Arc::new(Mutex::new(lessor));
@@ -178,7 +178,7 @@ impl Machine {
             }
             EntryKind::Normal => self.apply_request(entry, now)?,
             EntryKind::ConfChange => self.apply_change(entry)?,
-            // No version of etcd writes this kind, and all panic at it.
+            // No version of etcd writes this kind, and all versions panic when they apply it.
             EntryKind::ConfChangeV2 => return Err(not_understood(entry, "a joint configuration change")),
             EntryKind::Unknown(kind) => {
                 return Err(not_understood(entry, format!("a Raft entry of the unknown type {kind}")));
@@ -194,8 +194,7 @@ impl Machine {
         self.state_sum.change(ops);
         self.sums.add(entry.index, events, ops, self.state_sum.at(self.writer.current_revision()));
         if entry.kind == EntryKind::ConfChange && applied.outcome.is_err() {
-            // Another member may have made the change here, and this one at an earlier entry or never. What counts is that the member
-            // lists are equal afterwards, which the checksum of the state shows.
+            // This member rejected a change that another member may have applied, for example one that was converted from etcd. Their running sums would then differ, so the sum restarts. The checksum of the state still shows whether the member lists are equal.
             self.sums.restart_running_sum(entry.index);
         }
         Ok(applied)
@@ -214,7 +213,7 @@ impl Machine {
         self.backend.seal(Seal { index, term, conf_state, last_request: self.last_request, ops });
     }
 
-    /// Replaces everything in memory beside keys and leases by that of an installed state.
+    /// After a snapshot was installed, replaces the in-memory state except for keys and leases, which the caller has replaced.
     pub(crate) fn reset(
         &mut self,
         meta: &SnapshotMeta,
@@ -228,7 +227,7 @@ impl Machine {
         self.reposition(meta, cluster, alarms, state_sum);
     }
 
-    /// As [`Machine::reset`], for a state with the same users.
+    /// Like [`Machine::reset`], but keeps the users and their tokens.
     pub(crate) fn reposition(
         &mut self,
         meta: &SnapshotMeta,
@@ -274,7 +273,7 @@ impl Machine {
             Ok((body, committed)) => {
                 let events = committed.map(|committed| (committed.revision, committed.events));
                 let outcome = match body {
-                    Body::TooLarge => Err(Rejection::AnswerTooLarge),
+                    Body::TooLarge => Err(Rejection::ResponseTooLarge),
                     body => Ok(Reply { revision: self.writer.current_revision(), body }),
                 };
                 Applied { events, ..Applied::of(id, outcome) }
@@ -300,11 +299,11 @@ impl Machine {
                 let reply = Reply { revision: self.writer.current_revision(), body: Body::Members(members) };
                 Ok(Applied { conf_change: Some(change.clone()), ..Applied::of(change.id, Ok(reply)) })
             }
-            Err(Refused::Rejected(rejection)) => Ok(Applied {
+            Err(ChangeError::Rejected(rejection)) => Ok(Applied {
                 conf_change: Some(no_change(change.id)),
                 ..Applied::of(change.id, Err(rejection))
             }),
-            Err(Refused::NotUnderstood(what)) => Err(not_understood(entry, what)),
+            Err(ChangeError::NotUnderstood(what)) => Err(not_understood(entry, what)),
         }
     }
 }
@@ -319,8 +318,8 @@ pub fn admit(entry: &Entry, cluster: &Cluster) -> Result<(), String> {
         EntryKind::Normal if entry.data.is_empty() => Ok(()),
         EntryKind::Normal => command::read(&entry.data)?.command.fits_etcd(),
         EntryKind::ConfChange => match cluster.clone().change(&read_change(&entry.data)?) {
-            Ok(_) | Err(Refused::Rejected(_)) => Ok(()),
-            Err(Refused::NotUnderstood(what)) => Err(what.to_owned()),
+            Ok(_) | Err(ChangeError::Rejected(_)) => Ok(()),
+            Err(ChangeError::NotUnderstood(what)) => Err(what.to_owned()),
         },
         EntryKind::ConfChangeV2 | EntryKind::Unknown(_) => {
             Err("a Raft entry of an unsupported type".to_owned())

@@ -23,10 +23,10 @@ pub struct Member {
     /// Whether it is a learner, which has no vote.
     #[serde(rename = "isLearner", default, skip_serializing_if = "is_false")]
     pub is_learner: bool,
-    /// Its human-readable name; empty until it has started for the first time.
+    /// The member's human-readable name; empty until its first start.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// URLs for clients; empty until it has started for the first time.
+    /// URLs for clients; empty until the member's first start.
     #[serde(
         rename = "clientURLs",
         default,
@@ -59,12 +59,12 @@ pub struct Downgrade {
 }
 
 impl Member {
-    /// Whether it has published its name, which it does at its first start.
+    /// Whether the member has published its name or client URLs, which it does at its first start.
     pub fn has_started(&self) -> bool {
         !self.name.is_empty() || !self.client_urls.is_empty()
     }
 
-    /// The key of its row: the id in hexadecimal, without leading zeros.
+    /// The key of a member's row: its ID in hexadecimal, without leading zeros.
     pub fn row_key(id: u64) -> Bytes {
         Bytes::from(format!("{id:x}"))
     }

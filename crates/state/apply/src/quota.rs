@@ -1,9 +1,6 @@
 //! The space quota of a member.
 //!
-//! It is checked twice. The member that receives a request refuses it if the quota is exceeded. The quota is
-//! checked again when the command is applied, because other requests were proposed at the same time. Then the
-//! command takes effect in any case, or members with different quotas would diverge; the answer is an error,
-//! and the member raises an alarm.
+//! The quota is checked twice. The member that receives a request refuses it if the quota is exceeded. The quota is checked again when the command is applied, because other requests were proposed at the same time. Then the command takes effect in any case, or members with different quotas would diverge; the response is an error, and the member raises an alarm.
 //!
 //! Only bytes in use count, not free space in the file.
 
@@ -17,10 +14,10 @@ pub const DEFAULT_BYTES: u64 = 2 << 30;
 /// The size of a lease for the quota, in bytes.
 pub const LEASE_COST: u64 = 64;
 
-/// The size of a put beside its key and value, in bytes.
+/// What a put counts towards the quota in addition to its key and value, in bytes.
 const PUT_COST: u64 = 256;
 
-/// The most bytes that a record has beside its key and value.
+/// The most bytes that an encoded record has in addition to its key and value.
 pub const RECORD_NUMBERS: u64 = 56;
 
 /// A limit on the bytes in use.
@@ -45,18 +42,17 @@ impl Quota {
         self.limit
     }
 
-    /// Whether `cost` more bytes fit beside those in use. A command without cost always fits.
+    /// Whether `cost` more bytes fit in addition to those in use. A command without cost always fits.
     pub fn admits(self, cost: u64, in_use: u64) -> bool {
         cost == 0 || self.limit.is_none_or(|limit| in_use.saturating_add(cost) < limit)
     }
 }
 
-/// Maximum length of the key and the value that [`counts`] writes.
+/// The maximum length of the key and of the value in a transaction that [`is_counter_update`] recognizes.
 pub(crate) const MAX_COUNTER: usize = 64;
 
-/// Whether a transaction writes only a number under the condition of its version, as kube-apiserver does before each
-/// compaction. A full store takes it, or nothing would ever be compacted.
-pub fn counts(request: &TxnRequest) -> bool {
+/// Whether a transaction only updates a counter: it puts a short number on condition of that key's version. kube-apiserver does so before each compaction. Such a transaction is exempt from the quota, or a full store would never be compacted.
+pub fn is_counter_update(request: &TxnRequest) -> bool {
     let TxnRequest { compare, success, failure, .. } = request;
     let ([compare], [RequestOp { request: Some(Request::RequestPut(put)) }]) = (&compare[..], &success[..])
     else {

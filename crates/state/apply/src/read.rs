@@ -1,4 +1,4 @@
-//! Reads for transactions, with or without writes.
+//! The trait through which transactions read: [`Reader`]. A transaction in the log reads its own [`WriteTxn`], and a read-only transaction reads the store at a [`Pinned`] revision.
 
 use std::cell::Cell;
 
@@ -15,7 +15,7 @@ use crate::rejection::{Failure, ReadFailure, Rejection};
 
 /// Reads at one revision.
 pub(crate) trait Reader {
-    /// The revision.
+    /// The revision that this reader sees as the current one.
     fn revision(&self) -> i64;
 
     /// Finds the records of a range, and reads none of them.
@@ -27,8 +27,8 @@ pub(crate) trait Reader {
     /// Whether `holds` is true for every key in a range, by the index alone.
     fn all_keys(&self, range: &KeyRange, holds: impl FnMut(KeyInfo) -> bool) -> Result<bool, ReadFailure>;
 
-    /// One key, if it exists. If `stored` is false, only the index is read, and key and value may be missing.
-    fn one(&self, key: &Bytes, stored: bool) -> Result<Option<KeyValue>, ReadFailure>;
+    /// Reads one key, if it exists. If `stored` is false, only the metadata in the index is needed, and the result may lack the key and the value.
+    fn read_key(&self, key: &Bytes, stored: bool) -> Result<Option<KeyValue>, ReadFailure>;
 }
 
 impl Reader for WriteTxn<'_> {
@@ -48,7 +48,7 @@ impl Reader for WriteTxn<'_> {
         Ok(WriteTxn::all_keys(self, range, holds))
     }
 
-    fn one(&self, key: &Bytes, stored: bool) -> Result<Option<KeyValue>, ReadFailure> {
+    fn read_key(&self, key: &Bytes, stored: bool) -> Result<Option<KeyValue>, ReadFailure> {
         if stored {
             return Ok(self.value(key)?.map(|record| record.decode()));
         }
@@ -56,7 +56,7 @@ impl Reader for WriteTxn<'_> {
     }
 }
 
-/// A pair without its key and value.
+/// A `KeyValue` that has only the metadata, without key and value.
 fn metadata(info: KeyInfo) -> KeyValue {
     KeyValue {
         create_revision: info.create_revision,
@@ -67,17 +67,17 @@ fn metadata(info: KeyInfo) -> KeyValue {
     }
 }
 
-/// A store at one revision.
+/// A reader that keeps seeing the revision that was current when it was created, while writes continue.
 pub(crate) struct Pinned<'a> {
     store: &'a Store,
     revision: i64,
-    overtaken: Cell<bool>,
+    is_compacted: Cell<bool>,
 }
 
 impl<'a> Pinned<'a> {
     /// The store at its current revision.
     pub(crate) fn new(store: &'a Store) -> Self {
-        Pinned { store, revision: store.current_revision(), overtaken: Cell::new(false) }
+        Pinned { store, revision: store.current_revision(), is_compacted: Cell::new(false) }
     }
 
     /// The oldest readable revision.
@@ -86,8 +86,8 @@ impl<'a> Pinned<'a> {
     }
 
     /// Whether a read failed because the pinned revision itself was compacted.
-    pub(crate) fn was_overtaken(&self) -> bool {
-        self.overtaken.get()
+    pub(crate) fn was_compacted(&self) -> bool {
+        self.is_compacted.get()
     }
 
     /// Calls `read` with the revision that a request for `requested` reads at.
@@ -102,7 +102,7 @@ impl<'a> Pinned<'a> {
         let now = requested <= 0;
         let result = read(if now { self.revision } else { requested });
         if now && matches!(result, Err(ReadError::Compacted { .. })) {
-            self.overtaken.set(true);
+            self.is_compacted.set(true);
         }
         Ok(result?)
     }
@@ -125,7 +125,7 @@ impl Reader for Pinned<'_> {
         self.at(0, |revision| self.store.all_keys(range, revision, holds))
     }
 
-    fn one(&self, key: &Bytes, _stored: bool) -> Result<Option<KeyValue>, ReadFailure> {
+    fn read_key(&self, key: &Bytes, _stored: bool) -> Result<Option<KeyValue>, ReadFailure> {
         let result = self.range(&RangeQuery::new(KeyRange::Key(key.clone())))?;
         Ok(result.records.first().map(Record::decode))
     }
@@ -159,7 +159,7 @@ pub(crate) fn range(
     Ok(RangeResponse { header: header(reader.revision()), kvs: Vec::new(), more, count })
 }
 
-/// The header of an answer inside a transaction's answer.
+/// The header of a response that is nested in a transaction's response.
 #[allow(clippy::unnecessary_wraps)]
 pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })

@@ -1,54 +1,53 @@
-//! The one table of the five ways in which the history of a cluster ends or branches.
+//! Decides whether and how the history of a cluster may be replaced or continued elsewhere. One table covers all five such operations ([`RecoveryKind`]).
 //!
-//! Each way gathers its [`Facts`], and does what [`decide`] returns. All five keep the same three properties:
+//! Each operation starts from a *chosen state*, such as a backup or one member's data. A *surviving write* is one that the chosen state lacks, but that exists elsewhere. The operation gathers its [`RecoveryFacts`], and does what [`decide`] returns. All five keep the same three properties:
 //!
-//! 1. No surviving write is dropped unasked.
+//! 1. No surviving write is dropped without the operator's explicit choice.
 //! 2. No client sees one revision with two meanings.
 //! 3. No state is served that is known to be abandoned.
 
-/// A way in which a history ends or branches.
+/// An operation that ends or branches the history of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum RecoveryKind {
     /// A state of the backups becomes a new cluster.
     Restore,
     /// `--force-new-cluster`.
     ForcedStart,
     /// A replica becomes a cluster.
     Promotion,
-    /// Members without data found a cluster.
+    /// Members without data create a new cluster.
     EmptyStart,
     /// A member's data are converted for etcd.
     Export,
 }
 
-/// The writes that the chosen state lacks, and that a backup, a member or a replica has shown to have.
+/// The surviving writes: those that the chosen state lacks, and that were found in a backup, a member or a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Surviving {
     /// None are known.
     Nothing,
-    /// They are log entries that continue the chosen state.
+    /// The surviving writes are log entries that continue the chosen state.
     Entries,
-    /// Some exist only within another state, which never replaces the chosen one: that may have been chosen to end a corruption.
+    /// Some surviving writes exist only within another full state. That state never replaces the chosen one automatically, since the operator may have chosen it to get rid of corruption.
     State,
 }
 
 /// What is known before a history ends or branches.
 #[derive(Clone, Copy, Debug)]
-pub struct Facts {
+pub struct RecoveryFacts {
     /// What is about to happen.
-    pub way: Way,
-    /// What others have beyond the chosen state.
+    pub recovery_kind: RecoveryKind,
+    /// Which writes exist elsewhere that the chosen state lacks.
     pub surviving: Surviving,
     /// The operator has chosen this state explicitly.
     pub is_explicit: bool,
-    /// No write can have been acknowledged without it: its voter was in every quorum and has lost no entries, or its cluster has
-    /// handed over to it.
+    /// The chosen state is known to have every acknowledged write. Either it belongs to a voter that was in every quorum and has lost no entries, or its source cluster has handed over to it.
     pub has_every_write: bool,
-    /// Its cluster refuses writes in favour of another one.
+    /// The chosen state is fenced: its cluster refuses writes in favour of another cluster.
     pub is_fenced: bool,
 }
 
-impl Facts {
+impl RecoveryFacts {
     /// Whether the backups must be read before the decision. Backups that cannot be read may have writes that the chosen state lacks.
     pub fn needs_backups(self) -> bool {
         !self.is_explicit && !self.has_every_write
@@ -57,34 +56,34 @@ impl Facts {
 
 /// What happens next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// Take the missing entries, and decide again.
+pub enum RecoveryDecision {
+    /// Fetch and apply the missing entries, and decide again.
     TakeEntries,
     /// Stop, and print the command that keeps the surviving writes, and the one that drops them.
     WouldDropWrites,
-    /// Stop: etcd knows no fence, and would accept writes beside the other cluster.
+    /// Stop: etcd knows no fence, and would accept writes while the other cluster does too.
     WouldLiftFence,
-    /// Go on with the revisions of the chosen state.
+    /// Continue with the revisions of the chosen state.
     Continue,
-    /// Go on above every revision that a client may have seen, and count the earlier ones as compacted.
+    /// Continue above every revision that a client may have seen, and count the earlier ones as compacted.
     RaiseRevision,
 }
 
-/// Decides how a history goes on. The first matching row wins.
+/// Decides how a history continues. The first matching row wins.
 #[rustfmt::skip]
-pub fn decide(facts: Facts) -> Verdict {
+pub fn decide(facts: RecoveryFacts) -> RecoveryDecision {
     use Surviving::{Entries, Nothing, State};
-    use Way::{EmptyStart, Export, ForcedStart, Promotion, Restore};
-    let asks = !facts.is_explicit && !planted::is("survivors-ignored");
-    match (facts.way, facts.surviving) {
-        (Export, _) if facts.is_fenced && !facts.is_explicit          => Verdict::WouldLiftFence,
-        (ForcedStart | Promotion, Entries) if asks                    => Verdict::TakeEntries,
-        (_, Entries | State) if asks                                  => Verdict::WouldDropWrites,
-        // An export leaves the member in its cluster, and whoever begins anew expects etcd's first revision.
-        (Export | EmptyStart, _)                                      => Verdict::Continue,
-        (ForcedStart, _) if planted::is("forced-revisions-reused")    => Verdict::Continue,
-        (ForcedStart | Promotion, Nothing) if facts.has_every_write   => Verdict::Continue,
-        (ForcedStart | Promotion | Restore, _)                        => Verdict::RaiseRevision,
+    use RecoveryKind::{EmptyStart, Export, ForcedStart, Promotion, Restore};
+    let protects_survivors = !facts.is_explicit && !planted::is("survivors-ignored");
+    match (facts.recovery_kind, facts.surviving) {
+        (Export, _) if facts.is_fenced && !facts.is_explicit          => RecoveryDecision::WouldLiftFence,
+        (ForcedStart | Promotion, Entries) if protects_survivors                    => RecoveryDecision::TakeEntries,
+        (_, Entries | State) if protects_survivors                                  => RecoveryDecision::WouldDropWrites,
+        // An export leaves the member in its cluster, and after an empty start clients expect revision 1, as in etcd.
+        (Export | EmptyStart, _)                                      => RecoveryDecision::Continue,
+        (ForcedStart, _) if planted::is("forced-revisions-reused")    => RecoveryDecision::Continue,
+        (ForcedStart | Promotion, Nothing) if facts.has_every_write   => RecoveryDecision::Continue,
+        (ForcedStart | Promotion | Restore, _)                        => RecoveryDecision::RaiseRevision,
     }
 }
 
@@ -94,21 +93,21 @@ mod tests {
 
     #[test]
     fn every_row_keeps_the_three_properties() {
-        use Way::{EmptyStart, Export, ForcedStart, Promotion, Restore};
-        for way in [Restore, ForcedStart, Promotion, EmptyStart, Export] {
+        use RecoveryKind::{EmptyStart, Export, ForcedStart, Promotion, Restore};
+        for recovery_kind in [Restore, ForcedStart, Promotion, EmptyStart, Export] {
             for surviving in [Surviving::Nothing, Surviving::Entries, Surviving::State] {
                 for bits in 0..8 {
                     let [is_explicit, has_every_write, is_fenced] = [1, 2, 4].map(|bit| bits & bit != 0);
-                    let facts = Facts { way, surviving, is_explicit, has_every_write, is_fenced };
-                    let verdict = decide(facts);
-                    let goes_on = matches!(verdict, Verdict::Continue | Verdict::RaiseRevision);
+                    let facts = RecoveryFacts { recovery_kind, surviving, is_explicit, has_every_write, is_fenced };
+                    let decision = decide(facts);
+                    let continues = matches!(decision, RecoveryDecision::Continue | RecoveryDecision::RaiseRevision);
                     let drops = surviving != Surviving::Nothing;
-                    let lifts_fence = way == Export && is_fenced;
-                    assert_eq!(goes_on, is_explicit || !(drops || lifts_fence), "{facts:?}");
-                    assert!(verdict != Verdict::TakeEntries || surviving == Surviving::Entries, "{facts:?}");
-                    if goes_on && !matches!(way, EmptyStart | Export) {
-                        let may_repeat = drops || !has_every_write || way == Restore;
-                        assert_eq!(verdict == Verdict::RaiseRevision, may_repeat, "{facts:?}");
+                    let lifts_fence = recovery_kind == Export && is_fenced;
+                    assert_eq!(continues, is_explicit || !(drops || lifts_fence), "{facts:?}");
+                    assert!(decision != RecoveryDecision::TakeEntries || surviving == Surviving::Entries, "{facts:?}");
+                    if continues && !matches!(recovery_kind, EmptyStart | Export) {
+                        let may_repeat = drops || !has_every_write || recovery_kind == Restore;
+                        assert_eq!(decision == RecoveryDecision::RaiseRevision, may_repeat, "{facts:?}");
                     }
                 }
             }

@@ -35,7 +35,7 @@ pub enum Rejection {
     Corrupt,
     /// A replica is being promoted, or has been.
     Fenced,
-    /// A change of a tenant was valid when it was proposed, and another one has come first.
+    /// A change of a tenant was valid when it was proposed, but a concurrent change has made it invalid.
     TenantChanged,
     /// There is no such lease.
     LeaseNotFound,
@@ -63,11 +63,11 @@ pub enum Rejection {
     StreamFilter,
     /// An error of authentication or permissions.
     Auth(auth::Error),
-    /// The answer to a transaction takes too much memory. What the transaction writes has taken effect.
-    AnswerTooLarge,
-    /// The same for a transaction that only reads.
+    /// The response to a transaction would need too much memory. The transaction's writes have taken effect.
+    ResponseTooLarge,
+    /// The response to a read-only transaction would need too much memory.
     ReadTooLarge,
-    /// A command of etcd's that does not affect the state kept here and is not supported; its name.
+    /// A command of etcd's that Cairn does not support, with its name. Such commands do not affect Cairn's state.
     Unsupported(&'static str),
 }
 
@@ -133,7 +133,7 @@ impl Rejection {
                 Some(error) => error,
                 None => return ClientError::Unknown(error.message()),
             },
-            Rejection::AnswerTooLarge => {
+            Rejection::ResponseTooLarge => {
                 return ClientError::ResourceExhausted(
                     "the transaction has taken effect, but its response exceeds the limit of 512 MiB; do \
                      not repeat it, and read the keys in smaller ranges",
@@ -186,15 +186,15 @@ pub enum Failure {
         /// The row's key in hexadecimal.
         key: String,
     },
-    /// The members' records differ from the raft configuration, as described.
+    /// The member list differs from the raft configuration. The text describes the difference.
     Membership(String),
     /// A committed entry that this version cannot apply. Skipping it would make the state diverge.
     NotUnderstood {
-        /// Its index.
+        /// The entry's index.
         index: Index,
-        /// Its term.
+        /// The entry's term.
         term: Term,
-        /// A description of its contents.
+        /// A description of the entry's contents.
         what: String,
     },
     /// The state is of a cluster with a later version; the text is etcd's.
@@ -266,8 +266,7 @@ impl From<auth::Error> for Rejection {
 }
 
 impl From<lease::Error> for Rejection {
-    /// For applied commands. The errors of a primary do not occur there, since applying does not depend on
-    /// clocks.
+    /// Converts the error of an applied command. `Expired` and `NotPrimary` cannot occur there: only the leader's renewals return them, and applying does not depend on clocks.
     fn from(error: lease::Error) -> Self {
         match error {
             lease::Error::NotFound | lease::Error::Expired | lease::Error::NotPrimary => {

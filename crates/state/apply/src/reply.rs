@@ -17,13 +17,12 @@ use crate::rejection::Rejection;
 /// The outcome of a command, the same on all members.
 pub type Outcome = Result<Reply, Rejection>;
 
-/// The answer to a command that took effect.
+/// The response to a command that took effect.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reply {
-    /// The revision for the answer's header.
+    /// The revision for the response's header.
     pub revision: i64,
-    /// The answer without its header. As in etcd, the answers inside a transaction's answer have headers with
-    /// only the revision.
+    /// The response without its header. As in etcd, the responses nested in a transaction's response have headers with only the revision.
     pub body: Body,
 }
 
@@ -39,23 +38,23 @@ impl Body {
     /// The encoded size of the response in bytes; approximate for a long one.
     pub fn size(&self) -> usize {
         match self {
-            Body::Range(answer) => answer.encoded_len(),
-            Body::Put(answer) => answer.encoded_len(),
-            Body::DeleteRange(answer) => answer.encoded_len(),
-            Body::Txn(answer) => answer.encoded_len(),
+            Body::Range(response) => response.encoded_len(),
+            Body::Put(response) => response.encoded_len(),
+            Body::DeleteRange(response) => response.encoded_len(),
+            Body::Txn(response) => response.encoded_len(),
             Body::Long(long) => long.outline.size() + long.bytes(),
-            Body::Compaction(answer) => answer.encoded_len(),
-            Body::LeaseGrant(answer) => answer.encoded_len(),
-            Body::LeaseRevoke(answer) => answer.encoded_len(),
-            Body::LeaseCheckpoint(answer) => answer.encoded_len(),
-            Body::Alarm(answer) => answer.encoded_len(),
-            // These become messages later.
+            Body::Compaction(response) => response.encoded_len(),
+            Body::LeaseGrant(response) => response.encoded_len(),
+            Body::LeaseRevoke(response) => response.encoded_len(),
+            Body::LeaseCheckpoint(response) => response.encoded_len(),
+            Body::Alarm(response) => response.encoded_len(),
+            // These bodies are not protobuf messages yet, so they have no encoded size.
             Body::Auth(_) | Body::Internal | Body::Members(_) | Body::Nothing | Body::TooLarge => 0,
         }
     }
 }
 
-/// The answer by command.
+/// The response to each kind of command.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs)]
 pub enum Body {
@@ -63,7 +62,7 @@ pub enum Body {
     Put(PutResponse),
     DeleteRange(DeleteRangeResponse),
     Txn(TxnResponse),
-    /// One of the four above, whose records are too long to be read while the entry is applied.
+    /// The response to a range, a put, a deletion or a transaction whose records have not been read yet.
     Long(Box<LongBody>),
     Compaction(CompactionResponse),
     LeaseGrant(LeaseGrantResponse),
@@ -71,21 +70,21 @@ pub enum Body {
     LeaseCheckpoint(LeaseCheckpointResponse),
     Alarm(AlarmResponse),
     Auth(AuthReply),
-    /// The answer to a configuration change: all members after it.
+    /// The response to a configuration change: all members after it.
     Members(Vec<Member>),
-    /// The answer to commands that only members send: cluster version, member attributes, downgrade, and Cairn's own.
+    /// The response to commands that only members send: cluster version, member attributes, downgrade, and Cairn's own.
     Internal,
     /// The empty entry of a new leader.
     Nothing,
-    /// The command has taken effect, and its outcome is [`Rejection::AnswerTooLarge`].
+    /// The command has taken effect, and its outcome is [`Rejection::ResponseTooLarge`].
     TooLarge,
 }
 
-/// The answer to a command about users and roles.
+/// The response to a command about users and roles.
 #[derive(Clone, PartialEq)]
 #[allow(missing_docs)]
 pub enum AuthReply {
-    /// The token can be used now.
+    /// The login has succeeded, and its token is valid from now on.
     Authenticated {
         /// The user.
         user: String,
@@ -137,8 +136,7 @@ pub struct Applied {
     /// For a configuration entry, the change for raft. A rejected change is replaced by one of node zero,
     /// which has no effect, so that raft accepts the next one.
     pub conf_change: Option<raft::ConfChange>,
-    /// The write took effect although it exceeds this member's quota, and there is no NOSPACE alarm yet. The
-    /// member must raise one through the log before it answers. The outcome is [`Rejection::NoSpace`].
+    /// The write took effect although it exceeds this member's quota, and there is no NOSPACE alarm yet. The member must raise one through the log before it responds. The outcome is [`Rejection::NoSpace`].
     pub raise_no_space: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Executes commands.
+//! Executes decoded commands against the store, the leases and the tables, and decides which commands a fence, an alarm or the quota stops.
 
 use std::time::Duration;
 
@@ -17,16 +17,16 @@ use crate::check;
 use crate::command::{Authentication, Command};
 use crate::extensions::tenancy::TenancyChange;
 use crate::machine::Machine;
-use crate::quota::{LEASE_COST, counts, put_cost, txn_cost};
+use crate::quota::{LEASE_COST, is_counter_update, put_cost, txn_cost};
 use crate::rejection::{ReadFailure, Rejection};
 use crate::reply::Body;
-use crate::txn::Writing;
+use crate::txn::CommandTxn;
 
-/// The answer, and the changes of keys.
-type Attempt = Result<(Body, Option<Committed>), ReadFailure>;
+/// The result of a command: its response, and its committed changes of keys if it made any.
+type CommandResult = Result<(Body, Option<Committed>), ReadFailure>;
 
 impl Machine {
-    pub(crate) fn run(&mut self, command: Command, now: Duration) -> Attempt {
+    pub(crate) fn run(&mut self, command: Command, now: Duration) -> CommandResult {
         match command {
             Command::Range(request) => self.range(&request),
             Command::Put(request) => self.put(&request),
@@ -71,13 +71,12 @@ impl Machine {
         }
     }
 
-    /// The rejection of a command by a fence or an alarm: CORRUPT refuses reads and writes, NOSPACE commands that
-    /// need space.
+    /// Returns the rejection if a fence or an alarm forbids the command. CORRUPT forbids reads and writes, and NOSPACE forbids commands that need space.
     pub(crate) fn forbidden(&self, command: &Command) -> Option<Rejection> {
         if self.cluster.lineage.fence.is_some() && command.is_stopped_by_fence() {
             return Some(Rejection::Fenced);
         }
-        // The successor would not know the token, and etcd's client gives up a watch whose token is refused.
+        // After a handover, logins are refused too. The promoted replica would not know the new token, and etcd's client abandons a watch whose token is refused.
         let is_login = matches!(command, Command::Authentication(Authentication::Authenticate(_)));
         if is_login && self.cluster.lineage.successor().is_some() {
             return Some(Rejection::Fenced);
@@ -104,42 +103,42 @@ impl Machine {
         if cost == 0 || self.options.quota.limit().is_none() {
             return false;
         }
-        if matches!(command, Command::Txn(request) if counts(request)) {
+        if matches!(command, Command::Txn(request) if is_counter_update(request)) {
             return false;
         }
-        // Kept history must not raise the alarm. The check before the log removes it first, and raises the alarm then.
+        // While compactions are deferred, kept history may be what fills the quota, and must not cause an alarm. The check in `service`, before the proposal, removes that history first, and raises the alarm only if space is still short.
         !self.options.quota.admits(cost, self.backend.size_in_use())
             && !self.cluster.tenancy.defers_compaction()
     }
 
-    fn range(&mut self, request: &RangeRequest) -> Attempt {
+    fn range(&mut self, request: &RangeRequest) -> CommandResult {
         check::range(request)?;
-        let mut writing = Writing::new(self.writer.begin());
-        let response = writing.range_alone(request)?;
+        let mut writing = CommandTxn::new(self.writer.begin());
+        let response = writing.standalone_range(request)?;
         writing.commit(&self.lessor, Body::Range(response))
     }
 
-    fn put(&mut self, request: &PutRequest) -> Attempt {
-        let mut writing = Writing::new(self.writer.begin());
-        let response = writing.put_alone(&self.lessor, request)?;
+    fn put(&mut self, request: &PutRequest) -> CommandResult {
+        let mut writing = CommandTxn::new(self.writer.begin());
+        let response = writing.standalone_put(&self.lessor, request)?;
         writing.commit(&self.lessor, Body::Put(response))
     }
 
-    fn delete_range(&mut self, request: &DeleteRangeRequest) -> Attempt {
-        let mut writing = Writing::new(self.writer.begin());
-        let response = writing.delete_alone(&self.lessor, request)?;
+    fn delete_range(&mut self, request: &DeleteRangeRequest) -> CommandResult {
+        let mut writing = CommandTxn::new(self.writer.begin());
+        let response = writing.standalone_delete(&self.lessor, request)?;
         writing.commit(&self.lessor, Body::DeleteRange(response))
     }
 
-    fn txn(&mut self, request: &TxnRequest) -> Attempt {
+    fn txn(&mut self, request: &TxnRequest) -> CommandResult {
         let compacted = self.store.compact_revision();
-        let mut writing = Writing::new(self.writer.begin());
+        let mut writing = CommandTxn::new(self.writer.begin());
         let response = writing.txn(&self.lessor, compacted, request)?;
         writing.commit(&self.lessor, Body::Txn(response))
     }
 
     /// Compacts at once for readers; the rows are removed in the background.
-    fn compact(&mut self, request: &CompactionRequest) -> Attempt {
+    fn compact(&mut self, request: &CompactionRequest) -> CommandResult {
         let op = self.writer.schedule_compaction(request.revision).map_err(|error| match error {
             CompactError::Compacted { .. } => Rejection::Compacted,
             CompactError::Future { .. } => Rejection::FutureRevision,
@@ -148,13 +147,13 @@ impl Machine {
         Ok((Body::Compaction(CompactionResponse::default()), None))
     }
 
-    fn change_tenancy(&mut self, change: TenancyChange) -> Attempt {
+    fn change_tenancy(&mut self, change: TenancyChange) -> CommandResult {
         self.ops.extend(self.cluster.tenancy.apply(change, &self.store)?);
         self.shared_cluster.set(self.cluster.clone());
         Ok((Body::Internal, None))
     }
 
-    fn grant(&mut self, request: &LeaseGrantRequest, now: Duration) -> Attempt {
+    fn grant(&mut self, request: &LeaseGrantRequest, now: Duration) -> CommandResult {
         let granted = self.lessor.lock().grant(LeaseId(request.id), request.ttl, now);
         let stored = granted.map_err(Rejection::from)?;
         self.ops.push(lease_row(stored));
@@ -163,9 +162,8 @@ impl Machine {
         Ok((Body::LeaseGrant(response), None))
     }
 
-    /// Deletes the keys in byte order, in one revision, and then the lease, so that no keys are left once the
-    /// lease is gone. Deleting holds no lock.
-    fn revoke(&mut self, request: &LeaseRevokeRequest) -> Attempt {
+    /// Deletes the keys in byte order, in one revision, and then the lease, so that no keys are left once the lease is gone. The lessor is not locked while the keys are deleted.
+    fn revoke(&mut self, request: &LeaseRevokeRequest) -> CommandResult {
         let id = LeaseId(request.id);
         let keys = self.lessor.lock().take_keys(id).map_err(Rejection::from)?.into_iter();
         let mut txn = self.writer.begin();
@@ -193,7 +191,7 @@ impl Machine {
         let (alarms, op) = self.alarms.apply(request);
         if let Some(op) = op {
             if op.value.is_none() && request.alarm == AlarmType::Corrupt as i32 {
-                // Or the same difference would raise the alarm again.
+                // Disarming CORRUPT restarts the running sum. Otherwise the old difference between the sums would raise the alarm again.
                 self.sums.restart_running_sum(self.applied().0);
             }
             self.ops.push(op);

@@ -30,7 +30,7 @@ pub struct Shared {
     pub quota: Quota,
     /// The running sum over all that was applied.
     pub sums: Sums,
-    /// Grows with each entry by at least as much as the records of existing keys. Snapshots do not count.
+    /// A counter that grows with each entry by at least as many bytes as the entry adds to the records of existing keys. It bounds how much a tenant can have grown since it was measured. Installing a snapshot does not change it.
     pub growth: Arc<AtomicU64>,
 }
 
@@ -48,7 +48,7 @@ impl<T> Published<T> {
         Arc::clone(&self.0.read())
     }
 
-    /// Looks at the current value, briefly. Faster than [`Published::get`].
+    /// Calls `read` with the current value under a lock, so `read` must be brief. Faster than [`Published::get`].
     pub fn read<R>(&self, read: impl FnOnce(&T) -> R) -> R {
         read(&self.0.read())
     }

@@ -1,26 +1,20 @@
 //! Snapshots: exports the state for other members, and installs theirs.
 //!
-//! The body has one of two [`Format`]s; its metadata are the index, term and raft configuration of exactly that
-//! state. Sender and receiver check this, since the receiver of a body that is newer or older than its
-//! metadata would skip entries or apply them twice.
+//! The *body* of a snapshot is the database's contents, which are sent apart from Raft's message. It has one of two [`Format`]s; its metadata are the index, term and raft configuration of exactly that state. Sender and receiver check this, since the receiver of a body that is newer or older than its metadata would skip entries or apply them twice.
 //!
-//! Raft's message also carries the members as etcd up to 3.5 stores them (see `v2_store`). Those versions
-//! read members from nowhere else, and the rows in their own snapshots are incomplete. So this part is always
-//! sent, and counts if it was received.
+//! Raft's message also carries the members as etcd up to 3.5 stores them (see `v2_store`). Those versions read members from nowhere else, and the rows in their own snapshots are incomplete. So this part is always sent, and takes precedence over the body's rows if it was received.
 //!
 //! # The order of an install
 //!
-//! 1. The body is written to disk and synced, and [`prepare`] makes a complete state of it, beside the present
-//!    one. Only then does raft receive the message.
+//! 1. The body is written to disk and synced, and [`prepare`] builds a complete state from it, next to the current state. Only then does raft receive the message.
 //! 2. The log's record of the snapshot becomes durable.
-//! 3. [`Machine::install`] replaces the state, which takes no longer for a large one.
+//! 3. [`Machine::install`] replaces the state, in a time that does not depend on its size.
 //! 4. The body and the older part of the log may be removed.
 //!
 //! After a crash before 2 the old state is valid and the body unused; between 2 and 3 the next start finds a
 //! record newer than the state and calls [`finish`] with the body; after 3 the new state is valid.
 //!
-//! A body that is converted while it arrives is not on disk. [`Prepared::keep`] then keeps the state in its place,
-//! for [`finish_kept`].
+//! A body can also be converted to a state while it arrives, without being stored. [`Prepared::keep`] then keeps that state on disk instead of the body, so that [`finish_kept`] can install it after a crash.
 
 use std::io::{Read, Seek, Write};
 
@@ -62,7 +56,7 @@ impl<'a> From<&'a Snapshot> for Received<'a> {
 pub enum Format {
     /// etcd's backend file.
     Bolt,
-    /// Its pairs in order, for [`receive_pairs`]. etcd cannot read it.
+    /// The database's key-value pairs in order, for [`receive_pairs`]. etcd cannot read this format.
     Pairs,
 }
 
@@ -94,7 +88,7 @@ pub struct StateSnapshot {
 /// Takes a snapshot of the state, including everything sealed. May be called on any thread; it blocks neither
 /// the applying thread nor readers.
 ///
-/// Its index may be ahead of raft's applied index if a batch was just sealed. Wait for raft before you send
+/// The snapshot's index may be ahead of raft's applied index if a batch was just sealed. Wait for raft before you send
 /// it.
 ///
 /// # Errors
@@ -127,7 +121,7 @@ impl StateSnapshot {
     pub fn revision(&self) -> Result<i64, Failure> {
         let newest = self.export.newest_row()?.map_or(0, |key| mvcc::Revision::from_row_key(&key).main);
         let compacted = mvcc::compact_revision(|name| self.export.table_get(Table::Meta, name));
-        // As when the store is opened: the newest row may have gone with a compaction, and a new store begins at 1.
+        // As when the store is opened: the newest row may have been removed by a compaction, and a new store begins at 1.
         Ok(newest.max(compacted.map_err(Failure::Store)?).max(1))
     }
 
@@ -144,7 +138,7 @@ impl StateSnapshot {
     /// # Errors
     /// The store failed.
     pub fn storage_version(&self) -> Result<Option<String>, backend::Error> {
-        Ok(self.cluster_version()?.filter(|version| cluster::notes_storage_version(version)))
+        Ok(self.cluster_version()?.filter(|version| cluster::stores_storage_version(version)))
     }
 
     /// The cluster version, if it is set.
@@ -192,7 +186,7 @@ pub fn conf_state_of(json: &[u8]) -> Option<ConfState> {
     cluster::read_conf_state(json)
 }
 
-/// A received state that is complete on disk, and has been read. Dropping it deletes it.
+/// A received state that is complete on disk, and whose index, leases and users are loaded. Dropping it deletes it.
 pub struct Prepared<'a> {
     meta: SnapshotMeta,
     store: mvcc::Prepared<'a>,
@@ -204,7 +198,7 @@ pub struct Prepared<'a> {
 }
 
 impl Prepared<'_> {
-    /// Keeps it on disk until it is installed or [`Backend::remove_kept`] is called, also if it is dropped.
+    /// Keeps the state on disk, even if this value is dropped, until it is installed or [`Backend::remove_kept`] is called.
     ///
     /// # Errors
     /// The disk failed.
@@ -214,8 +208,7 @@ impl Prepared<'_> {
     }
 }
 
-/// Makes a state of a received body, an etcd backend file. Nothing of it is shown, and entries can be applied
-/// meanwhile.
+/// Builds a state from a received body, which is an etcd backend file. Readers do not see the new state yet, and entries can be applied meanwhile.
 ///
 /// # Errors
 /// The reason why the body cannot be installed. Raft must not receive its message then.
@@ -256,9 +249,7 @@ impl Machine {
     /// Replaces the state by a received one: on disk in one step, then for all new readers. Reads that have
     /// begun continue in the old state.
     ///
-    /// # Errors
-    /// Nothing has changed in memory, and the disk holds either state completely. But raft's log begins
-    /// behind the snapshot now, so the member must stop, and its next start calls [`finish`].
+    /// # Errors Nothing has changed in memory, and the disk holds either state completely. But raft's log begins after the snapshot now, so the member must stop, and its next start calls [`finish`].
     ///
     /// # Panics
     /// If the snapshot's index is not above the applied one.
@@ -360,7 +351,7 @@ fn with_members<'a>(mut incoming: Incoming<'a>, received: Received<'_>) -> Resul
 fn merge_members(cluster: &mut Cluster, members: &[u8]) -> Result<Vec<TableOp>, Failure> {
     let mut ops = Vec::new();
     if !members.is_empty() {
-        let (table, key) = v2_store::PLACE;
+        let (table, key) = v2_store::ERROR_LOCATION;
         ops = v2_store::update(cluster, members).ok_or_else(|| damage(table, key))?;
     }
     ops.extend(cluster.match_conf_state()?);
@@ -368,7 +359,7 @@ fn merge_members(cluster: &mut Cluster, members: &[u8]) -> Result<Vec<TableOp>, 
 }
 
 pub(crate) fn position(meta: &SnapshotMeta) -> Consistent {
-    // Before the first configuration change there is none to store.
+    // Before the first configuration change, there is no configuration to store.
     let any = meta.conf_state != ConfState::default();
     let conf_state = any.then(|| cluster::write_conf_state(&meta.conf_state));
     Consistent { index: meta.index.0, term: meta.term.0, conf_state }
@@ -379,7 +370,7 @@ pub fn file_name(index: Index) -> String {
     format!("{:016x}.snap.db", index.0)
 }
 
-/// The name of the file for the members that were received beside a body.
+/// The name of the file for the members that were received together with a body.
 pub fn members_file_name(index: Index) -> String {
     format!("{:016x}.snap.members", index.0)
 }

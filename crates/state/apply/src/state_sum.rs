@@ -1,11 +1,8 @@
 //! A checksum of the users, roles, leases and members, and of the current revision.
 //!
-//! Members that have applied the same entries have the same one, whenever they started. So it shows a difference that
-//! was there before, such as a member restored from another backup, without an entry that depends on it.
+//! Members that have applied the same entries have the same checksum, whenever they started. So it also reveals a difference that no recent entry has touched, such as that of a member that was restored from another backup.
 //!
-//! It is the sum of a hash of each row, so an entry updates it in the time of its own rows. A row's hash covers its
-//! meaning and not its bytes, and leaves out what differs between healthy members that took over the data of etcd:
-//! the salts of passwords, the remaining time of leases, and the names and client URLs of members.
+//! The checksum is the sum of one hash per row, so updating it costs only as much as the rows that an entry changes. A row's hash covers its meaning and not its bytes. It omits what may differ between healthy members that were converted from etcd: the salts of passwords, the remaining time of leases, and the names and client URLs of members.
 
 use std::collections::BTreeMap;
 
@@ -21,15 +18,14 @@ use crate::tables::Tables;
 /// The tables that are covered.
 const TABLES: [Table; 5] = [Table::Auth, Table::AuthUsers, Table::AuthRoles, Table::Lease, Table::Members];
 
-/// A member raises the TTL of a lease to one and a half of its own election timeout, which is 50 s at most. So
-/// shorter TTLs may differ.
+/// TTLs below this many seconds are hashed as this value, because they may differ between members. Each member raises a lease's TTL to 1.5 times its own election timeout, which is at most 50 s.
 const COMPARABLE_TTL: i64 = 75;
 
 /// The checksum, with what each row has added to it.
 #[derive(Default)]
 pub(crate) struct StateSum {
     sum: u64,
-    /// By the hash of table and key.
+    /// What each row has added to `sum`, by the hash of the row's table and key.
     rows: BTreeMap<u64, u64>,
 }
 
@@ -43,7 +39,7 @@ impl StateSum {
         Ok(sum)
     }
 
-    /// Follows the changes of an entry.
+    /// Updates the checksum with the table changes of an entry.
     pub(crate) fn change(&mut self, ops: &[TableOp]) {
         for op in ops.iter().filter(|op| TABLES.contains(&op.table)) {
             self.set(op.table, &op.key, op.value.as_deref());
@@ -57,7 +53,7 @@ impl StateSum {
 
     fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
         let id = pair(hash(table.name()), hash(key));
-        let new = value.and_then(|value| meaning(table, value)).map(|meaning| pair(id, meaning));
+        let new = value.and_then(|value| contents_hash(table, value)).map(|contents_hash| pair(id, contents_hash));
         let old = match new {
             Some(new) => self.rows.insert(id, new),
             None => self.rows.remove(&id),
@@ -66,9 +62,8 @@ impl StateSum {
     }
 }
 
-/// The hash of what a row means; `None` if that is the same as without the row. A row that cannot be decoded is
-/// refused when its table is loaded.
-fn meaning(table: Table, value: &[u8]) -> Option<u64> {
+/// Hashes the fields of a row that must be equal on all members. `None` if the row is equivalent to a missing row, or cannot be decoded; loading the table reports the latter.
+fn contents_hash(table: Table, value: &[u8]) -> Option<u64> {
     match table {
         Table::AuthUsers => {
             let user = authpb::User::decode(value).ok()?;
@@ -84,7 +79,7 @@ fn meaning(table: Table, value: &[u8]) -> Option<u64> {
             let member: Member = from_json(value)?;
             Some(pair(member.is_learner.into(), set_of(member.peer_urls.iter().map(hash))))
         }
-        // Whether authentication is on, and its revision. A new store may lack both rows.
+        // The table `auth` has two rows: whether authentication is on, and its revision. A new store may lack both, so their initial values count as missing.
         _ => (value != [0] && value != 1_u64.to_be_bytes()).then(|| hash(value)),
     }
 }
@@ -97,7 +92,7 @@ fn pair(first: u64, second: u64) -> u64 {
     hash((u128::from(first) << 64 | u128::from(second)).to_be_bytes())
 }
 
-/// The hash of items whose order means nothing.
+/// Combines hashes so that their order does not matter.
 fn set_of(hashes: impl Iterator<Item = u64>) -> u64 {
     hashes.fold(0, u64::wrapping_add)
 }

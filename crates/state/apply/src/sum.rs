@@ -7,13 +7,11 @@
 //! ```text
 //! entry     4    5    6    7    8
 //! member a  10   17   17   42   50     started long ago
-//! member b            0    25   33     started after entry 6: +25 +8, as at a
+//! member b            0    25   33     started after entry 6: +25 +8, like member a
 //! member c  10   17   17   40   48     wrote another row at entry 7: +23 +8
 //! ```
 //!
-//! Members are asked at different moments, and must still know the sum at the same indexes. So the sums after some entries
-//! are kept as marks: for each power of two the latest indexes that it divides, and its double does not. Recent marks are
-//! close to each other and old ones far apart, in 16 KiB.
+//! Members are queried at different times, and must still have sums for some common indexes. So each member keeps the sums after selected entries, as *marks*. An index belongs to level `k` if it is an odd multiple of 2^`k`, and each level keeps its latest 16 indexes. Recent marks are therefore dense and old marks sparse, and all fit in 16 KiB.
 //!
 //! The running sum finds what an entry did differently, and not a difference that was there before. So the checksum of
 //! the state (`state_sum.rs`) is kept at the same indexes. Hashes of the stored data find older differences in keys.
@@ -28,11 +26,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::extensions::{backups, lineage, tenancy};
 
-/// The number of this way to sum up entries. Members with different ones cannot be compared. It changes with the rows that
-/// an entry writes, of which a test keeps the sum.
+/// The version of the running sum's definition. Members with different versions cannot be compared. It must change whenever an entry writes different rows than before; a test with a recorded sum enforces that.
 pub const SUM_FORMAT: u32 = 1;
 
-/// The number of this way to compute the checksum of the state. Members with different ones cannot be compared.
+/// The version of the definition of the state's checksum. Members with different versions cannot be compared.
 pub const STATE_FORMAT: u32 = 1;
 
 /// The marks that are kept for each power of two.
@@ -71,12 +68,12 @@ impl Default for Marks {
 
 impl Marks {
     fn mark(&mut self, index: Index) {
-        // Before the first entry there is nothing to mark, and zero means that a place is free.
+        // Index 0 is never marked: it precedes the first entry, and it denotes an unused slot.
         if index.0 == 0 {
             return;
         }
         let level = index.0.trailing_zeros() as usize;
-        // The odd multiples of a power of two are counted by the bits above it.
+        // The bits above the lowest set bit number the indexes of one level consecutively, so each level is a ring buffer.
         let place = (index.0 >> level >> 1) as usize % MARKS_PER_LEVEL;
         self.levels[level][place] = Mark { index: index.0, sum: self.sum };
     }
@@ -93,12 +90,12 @@ impl Marks {
 }
 
 impl Sums {
-    /// Begins anew with the state after this entry, whose checksum is `state`.
+    /// Restarts both series after entry `at`. `state` is the checksum of the state there.
     pub(crate) fn begin(&self, at: Index, state: u64) {
         *self.0.lock() = Series { running: Marks::begin(at, 0), states: Marks::begin(at, state) };
     }
 
-    /// Forgets what the entries up to this one have written.
+    /// Drops the earlier marks of the running sum, so that later comparisons ignore what the entries up to `at` have written.
     pub(crate) fn restart_running_sum(&self, at: Index) {
         let running = &mut self.0.lock().running;
         *running = Marks::begin(at, running.sum);
@@ -137,7 +134,7 @@ impl Sums {
     }
 }
 
-/// The record of a put or a deletion, which names its key and revision.
+/// The checksum of a put or a deletion. Its record includes the key and the revision.
 fn event_checksum(event: &Event) -> u32 {
     crc32c::crc32c(&event.record)
 }
@@ -151,9 +148,7 @@ fn op_checksum(op: &TableOp) -> u32 {
     }
 }
 
-/// Whether all members write the same bytes to a table, whatever their flags and past. The time of a lease depends on
-/// `--election-timeout`, as in etcd. Users, roles and members are changed in the row that is there, and versions of etcd,
-/// from which a member may have taken its data over, write these rows differently.
+/// Whether all members write the same bytes to a table, whatever their flags and past. The TTL of a lease depends on `--election-timeout`, as in etcd. The rows of users, roles and members are updated from their old contents, which differ if members were converted from different versions of etcd.
 fn is_the_same_everywhere(table: Table) -> bool {
     match table {
         Table::Meta | Table::Alarm | Table::Cluster | Table::Auth => true,
@@ -169,18 +164,18 @@ fn mix(index: u64, row: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// What the marks of two members say about them.
+/// The result of comparing the marks of two members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Agreement {
-    /// They have fewer than two indexes in common.
+    /// The members have too few marked indexes in common to be compared.
     Unknown,
-    /// They wrote the same between the first and the last common index.
+    /// The members agree at the compared indexes.
     Same,
-    /// They wrote something else after entry `after`, and not after entry `until`.
+    /// The members first differ at an entry after index `after`, and at or before index `until`.
     Different {
-        /// The last common index before.
+        /// The last common index before the difference.
         after: u64,
-        /// The first common index behind.
+        /// The first common index that shows the difference.
         until: u64,
     },
 }
@@ -238,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_began_or_were_asked_at_other_times_are_compared() {
+    fn sums_are_comparable_across_start_and_query_times() {
         let long = sums(0, 100_000, |_| "v");
         assert!(long.len() < 16 * 17 && long.is_sorted());
         for (from, to) in [(0, 100_000), (99_990, 100_000), (7, 99_000), (50_000, 70_000), (90_000, 130_000)]
@@ -265,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn one_row_that_differs_is_found_whenever_members_are_asked() {
+    fn one_differing_row_is_detected_at_any_query_time() {
         for (to, ahead) in [(70_001, 0), (70_100, 50), (72_000, 1_000), (90_000, 10_000), (100_000, 700)] {
             let long = sums(0, to + ahead, |_| "v");
             let other = sums(60_000, to, |index| if index == 70_001 { "w" } else { "v" });

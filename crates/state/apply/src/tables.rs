@@ -16,7 +16,7 @@ pub(crate) trait Tables {
     fn position(&self) -> Consistent;
 }
 
-/// All of them have these methods, and the backend has no trait for them.
+/// Implements [`Tables`] for backend types that have the same methods but share no trait.
 macro_rules! tables {
     ($($of:ty),*) => {$(
         impl Tables for $of {

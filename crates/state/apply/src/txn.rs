@@ -6,12 +6,9 @@
 //! the changes of the earlier ones. After the second pass only the disk can fail, which stops the member
 //! before it commits.
 //!
-//! The order of checks is that of etcd 3.7.1: the operations in order, and for a put first its lease, then
-//! whether the key exists if its value or lease is to be kept. 3.5.1 checks all puts first, key before lease,
-//! and then all ranges, so it may return another one of several errors.
+//! The order of checks is that of etcd 3.7.1: the operations in order, and for a put first its lease, then whether the key exists if its value or lease is to be kept. etcd 3.5.1 checks all puts first, key before lease, and then all ranges, so it may return another one of several errors.
 //!
-//! The form of a request is checked only before the log ([`crate::check`]). etcd 3.5 logs a range with an unknown sort order,
-//! and every version applies the writes beside it.
+//! A request is validated ([`crate::check`]) only before it is proposed, and not again here. etcd 3.5 logs transactions whose ranges have an unknown sort order, and every version of etcd applies their writes.
 
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::response_op::Response;
@@ -36,8 +33,7 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
     ranges(request).all(|range| range.is_some())
 }
 
-/// Whether this member can answer a read-only transaction alone: all that it asks for are serializable ranges.
-/// A comparison cannot say that it accepts old data, and neither can a transaction without operations.
+/// Whether this member can serve a read-only transaction without contacting the leader, because it consists only of serializable ranges. A comparison has no `serializable` flag, so a transaction with comparisons, or without operations, is linearizable.
 pub fn is_serializable(request: &TxnRequest) -> bool {
     let mut ranges = ranges(request).peekable();
     request.compare.is_empty()
@@ -45,7 +41,7 @@ pub fn is_serializable(request: &TxnRequest) -> bool {
         && ranges.all(|range| range.is_some_and(|range| range.serializable))
 }
 
-/// The operations of both branches; none for one that is not a range.
+/// One item for each operation of both branches: its request if it is a range, and otherwise `None`.
 fn ranges(request: &TxnRequest) -> impl Iterator<Item = Option<&RangeRequest>> {
     request.success.iter().chain(&request.failure).map(|op| match &op.request {
         Some(Request::RequestRange(range)) => Some(range),
@@ -53,7 +49,7 @@ fn ranges(request: &TxnRequest) -> impl Iterator<Item = Option<&RangeRequest>> {
     })
 }
 
-/// Executes a read-only transaction at one revision, beside the log.
+/// Executes a read-only transaction at one revision, without going through the log.
 ///
 /// # Errors
 /// A rejection, or a failure to read the store.
@@ -65,9 +61,8 @@ pub fn read_only(store: &Store, request: &TxnRequest) -> Result<Reply, ReadFailu
     loop {
         let reader = Pinned::new(store);
         match read_only_at(&reader, request) {
-            // A compaction has removed the revision at which the transaction began, so it begins
-            // again. Requests for a given old revision were rejected by the check.
-            Err(ReadFailure::Rejected(Rejection::Compacted)) if reader.was_overtaken() => {}
+            // A compaction has passed the revision at which the transaction began, so the transaction is retried at the new current revision. A range that names a compacted revision itself is rejected instead.
+            Err(ReadFailure::Rejected(Rejection::Compacted)) if reader.was_compacted() => {}
             done => return done,
         }
     }
@@ -76,12 +71,12 @@ pub fn read_only(store: &Store, request: &TxnRequest) -> Result<Reply, ReadFailu
 /// Checks a transaction against the present state, as applying it would, and changes nothing.
 ///
 /// # Errors
-/// Its rejection, or a failure to read the store.
+/// The transaction's rejection, or a failure to read the store.
 pub fn check_against(store: &Store, lessor: &Mutex<Lessor>, request: &TxnRequest) -> Result<(), ReadFailure> {
     loop {
         let reader = Pinned::new(store);
         match choose_path(&reader, lessor, reader.compact_revision(), request) {
-            Err(ReadFailure::Rejected(Rejection::Compacted)) if reader.was_overtaken() => {}
+            Err(ReadFailure::Rejected(Rejection::Compacted)) if reader.was_compacted() => {}
             checked => return checked.map(drop),
         }
     }
@@ -113,17 +108,17 @@ fn read_only_at(reader: &Pinned<'_>, request: &TxnRequest) -> Result<Reply, Read
     }
 }
 
-/// The keys that move under one lock of the lessor, which renewals need too.
+/// How many keys are moved between leases before the lessor's lock is briefly released, so that renewals can proceed.
 const MOVES_PER_STEP: usize = 1_024;
 
-/// Beyond so many noted moves, deleted keys leave their leases before the commit, so that a deletion needs no memory for each.
-const MAX_NOTED_MOVES: usize = 4_096;
+/// The most entries in [`Moves`]. Beyond that, deleted keys are detached from their leases at once and not at the commit, so that a long deletion needs no memory per key.
+const MAX_RECORDED_MOVES: usize = 4_096;
 
-/// Keys that move from one lease to another, either of which may be none, by the positions of their changes.
+/// The keys that change their lease at the commit. Each entry is a range of positions in the transaction's changes, the old lease and the new lease. Either lease may be none.
 type Moves = Vec<(std::ops::Range<usize>, LeaseId, LeaseId)>;
 
-/// Notes that the change at position `at` moves its key.
-fn note_move(moves: &mut Moves, at: usize, from: LeaseId, to: LeaseId) {
+/// Records that the change at position `at` moves its key from one lease to another. Consecutive equal moves share an entry.
+fn record_move(moves: &mut Moves, at: usize, from: LeaseId, to: LeaseId) {
     match moves.last_mut() {
         _ if from == to => {}
         Some((changes, a, b)) if (changes.end, *a, *b) == (at, from, to) => changes.end += 1,
@@ -132,19 +127,19 @@ fn note_move(moves: &mut Moves, at: usize, from: LeaseId, to: LeaseId) {
 }
 
 /// The uncommitted writes of a command, and the changes of leases that follow from them.
-pub(crate) struct Writing<'a> {
+pub(crate) struct CommandTxn<'a> {
     txn: WriteTxn<'a>,
     moves: Moves,
     lists: Lists,
 }
 
-impl<'a> Writing<'a> {
+impl<'a> CommandTxn<'a> {
     pub(crate) fn new(txn: WriteTxn<'a>) -> Self {
-        Writing { txn, moves: Vec::new(), lists: Lists::unlimited() }
+        CommandTxn { txn, moves: Vec::new(), lists: Lists::unlimited() }
     }
 
     /// A put outside a transaction.
-    pub(crate) fn put_alone(
+    pub(crate) fn standalone_put(
         &mut self,
         lessor: &Mutex<Lessor>,
         request: &PutRequest,
@@ -171,11 +166,11 @@ impl<'a> Writing<'a> {
         };
         let before = self.txn.put(request.key.clone(), value, lease);
         let (from, to) = (LeaseId(before.map_or(0, |info| info.lease)), LeaseId(lease));
-        note_move(&mut self.moves, self.txn.changes() - 1, from, to);
+        record_move(&mut self.moves, self.txn.changes() - 1, from, to);
         Ok(PutResponse { header: header(self.txn.revision()), prev_kv: None })
     }
 
-    /// Lists the pairs in `range`, if the response to a write is to have the previous ones.
+    /// Selects the current records in `range` for the `prev_kv` of a write's response. `None` means that the request has no `prev_kv`.
     fn list_previous(&mut self, range: Option<KeyRange>) -> Result<(), Failure> {
         match range {
             Some(range) => checked(self.lists.select(&self.txn, &RangeQuery::new(range))).map(drop),
@@ -187,7 +182,7 @@ impl<'a> Writing<'a> {
     }
 
     /// A range outside a transaction. Cairn proposes none, but a log written by etcd may hold one.
-    pub(crate) fn range_alone(&mut self, request: &RangeRequest) -> Result<RangeResponse, ReadFailure> {
+    pub(crate) fn standalone_range(&mut self, request: &RangeRequest) -> Result<RangeResponse, ReadFailure> {
         Ok(RangeResponse { header: None, ..read::range(&self.txn, request, &mut self.lists)? })
     }
 
@@ -201,9 +196,9 @@ impl<'a> Writing<'a> {
         self.list_previous(request.prev_kv.then(|| range.clone()))?;
         let (mut at, base) = (self.txn.changes(), self.txn.base_revision());
         let deleted = self.txn.delete_range(&range, |key, info| {
-            // A key that this command has put has an earlier move, which must come first.
-            if self.moves.len() < MAX_NOTED_MOVES || info.mod_revision.main > base {
-                note_move(&mut self.moves, at, LeaseId(info.lease), LeaseId::NONE);
+            // A key that this command has put must not be detached at once, since its earlier recorded move has to be applied first.
+            if self.moves.len() < MAX_RECORDED_MOVES || info.mod_revision.main > base {
+                record_move(&mut self.moves, at, LeaseId(info.lease), LeaseId::NONE);
             } else if info.lease != 0 {
                 let moved = lessor.lock().move_key(key, LeaseId(info.lease), LeaseId::NONE);
                 moved.expect("a key can always leave its lease");
@@ -214,7 +209,7 @@ impl<'a> Writing<'a> {
     }
 
     /// A deletion outside a transaction.
-    pub(crate) fn delete_alone(
+    pub(crate) fn standalone_delete(
         &mut self,
         lessor: &Mutex<Lessor>,
         request: &DeleteRangeRequest,
@@ -286,7 +281,7 @@ impl<'a> Writing<'a> {
                 }
                 Some(Request::RequestTxn(nested)) => {
                     let mut response = self.execute(lessor, nested, path)?;
-                    // etcd only fills the header of the outermost answer.
+                    // etcd only fills the header of the outermost response.
                     response.header = Some(ResponseHeader::default());
                     Some(Response::ResponseTxn(response))
                 }
@@ -306,7 +301,7 @@ fn checked<T>(result: Result<T, ReadFailure>) -> Result<T, Failure> {
     })
 }
 
-/// The first two passes. Returns whether each transaction on the path has succeeded.
+/// Runs the first two passes. Returns the *path*: for the transaction and each nested transaction that will run, whether its comparisons succeeded.
 fn choose_path(
     reader: &impl Reader,
     lessor: &Mutex<Lessor>,
@@ -384,7 +379,7 @@ impl<'a, R: Reader> Checker<'a, R> {
                 _ => {}
             }
         }
-        Ok(self.reader.one(key, false)?.is_some())
+        Ok(self.reader.read_key(key, false)?.is_some())
     }
 }
 
@@ -421,7 +416,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_serializable_ranges_are_answered_without_the_leader() {
+    fn only_serializable_ranges_are_served_without_the_leader() {
         let range = |serializable| RequestOp {
             request: Some(Request::RequestRange(RangeRequest { serializable, ..Default::default() })),
         };

@@ -21,9 +21,9 @@ const VERSION: &str = "/0/version";
 /// The methods of v2 requests.
 const METHODS: [&str; 5] = ["PUT", "POST", "DELETE", "QGET", "SYNC"];
 
-/// A member's attributes in the v2 store.
+/// A member's name and client URLs, as JSON in the v2 store.
 #[derive(Deserialize)]
-struct Named {
+struct V2Attributes {
     #[serde(default)]
     name: String,
     #[serde(rename = "clientURLs", default)]
@@ -31,14 +31,14 @@ struct Named {
 }
 
 /// Decodes an entry that is a plain v2 request.
-pub(crate) fn bare(data: &Arc<[u8]>) -> Option<Request> {
+pub(crate) fn decode_plain(data: &Arc<[u8]>) -> Option<Request> {
     api::raft_request::decode_v2(data).filter(|request| METHODS.contains(&request.method()))
 }
 
 /// The command for a v2 request.
 ///
 /// # Errors
-/// The reason why this version cannot read it.
+/// The request has an unsupported cluster version, or attributes that cannot be decoded.
 pub(crate) fn command(request: &Request) -> Result<Command, String> {
     let conditional =
         request.prev_exist.is_some() || request.prev_index() > 0 || !request.prev_value().is_empty();
@@ -53,8 +53,8 @@ pub(crate) fn command(request: &Request) -> Result<Command, String> {
     let Some(member_id) = id.and_then(|id| Member::parse_row_key(id.as_bytes())) else {
         return Ok(Command::Unsupported("V2"));
     };
-    let named: Option<Named> = from_json(request.val().as_bytes());
-    let Named { name, client_urls } = named.ok_or("member attributes that cannot be decoded")?;
+    let named: Option<V2Attributes> = from_json(request.val().as_bytes());
+    let V2Attributes { name, client_urls } = named.ok_or("member attributes that cannot be decoded")?;
     let attributes = Attributes { name, client_urls: client_urls.unwrap_or_default() };
     Ok(Command::ClusterMemberAttrSet(ClusterMemberAttrSetRequest {
         member_id,

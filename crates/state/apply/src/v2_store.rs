@@ -1,8 +1,6 @@
 //! etcd's v2 store as JSON, which carries the members in a snapshot's message.
 //!
-//! Up to 3.5, etcd reads its members from this JSON when it installs a snapshot, and stops without it. It is
-//! needed in the other direction too: 3.5 writes a member's row in the body only when the member is added, so
-//! names, client URLs, new peer URLs and promotions are only in the JSON.
+//! Up to 3.5, etcd reads its members from this JSON when it installs a snapshot, and stops without it. Cairn needs the JSON when it receives a snapshot from etcd too: 3.5 writes a member's row in the body only when the member is added, so names, client URLs, new peer URLs and promotions are only in the JSON.
 //!
 //! The store is a tree. A directory has a map of children, even if it is empty; for a value it is `null`:
 //!
@@ -43,7 +41,7 @@ struct Store<Children> {
     current_version: u32,
 }
 
-/// `Children` is a map or a struct with its known entries.
+/// A directory or a value of the v2 store. The parameter `Children` is either a map of all children, or a struct with the known ones.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Node<Children> {
@@ -60,14 +58,14 @@ struct Node<Children> {
     children: Option<Children>,
 }
 
-/// Any directory.
+/// The children of an arbitrary directory, by name.
 #[derive(Serialize, Deserialize)]
 #[serde(transparent)]
 struct Children(BTreeMap<String, Node<Children>>);
 
 /// The root directory without `/1`.
 #[derive(Deserialize)]
-struct Top {
+struct RootChildren {
     #[serde(rename = "0")]
     cluster: Node<Children>,
 }
@@ -142,7 +140,7 @@ fn write_member(path: &str, member: &Member) -> Node<Children> {
 ///
 /// It only adds members and removed ids. The raft configuration decides who is a member.
 pub(crate) fn update(cluster: &mut Cluster, json: &[u8]) -> Option<Vec<TableOp>> {
-    let store: Store<Top> = from_json(json)?;
+    let store: Store<RootChildren> = from_json(json)?;
     let mut known = store.root.children?.cluster.children?.0;
     let mut ops = Vec::new();
     for (name, node) in entries(known.remove(MEMBERS)) {
@@ -187,7 +185,7 @@ fn read_member(node: Node<Children>, member: &mut Member) -> Option<()> {
 }
 
 /// The table and key in the error for a store that cannot be read.
-pub(crate) const PLACE: (Table, &[u8]) = (Table::Members, b"v2 store");
+pub(crate) const ERROR_LOCATION: (Table, &[u8]) = (Table::Members, b"v2 store");
 
 #[cfg(test)]
 mod tests {

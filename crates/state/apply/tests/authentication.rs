@@ -406,7 +406,7 @@ fn the_first_revision_is_stored() {
 }
 
 #[test]
-fn a_token_goes_with_its_user() {
+fn a_token_is_revoked_with_its_user() {
     let mut test_member = test_member();
     let login = |test_member: &mut TestMember, letters: &str| {
         let authenticate = InternalAuthenticateRequest {

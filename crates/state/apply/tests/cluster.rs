@@ -55,7 +55,7 @@ fn a_snapshot_with_a_joint_configuration_is_refused() {
 }
 
 #[test]
-fn a_lease_under_the_key_of_another_is_damage() {
+fn a_lease_row_with_the_wrong_key_is_corrupt() {
     let lease = api::leasepb::Lease { id: 1, ttl: 60, remaining_ttl: 0 }.encode_to_vec();
     let ops = vec![row(1, false), TableOp::put(Table::Lease, 2_i64.to_be_bytes().to_vec(), lease)];
     assert!(matches!(install(r#"{"voters":[1]}"#, ops), Err(Failure::Damaged { table: "lease", .. })));

@@ -222,7 +222,7 @@ const CASES: &[Case] = &[
 ];
 
 #[test]
-fn no_request_costs_more_than_its_answer_and_the_depth_of_a_tree() {
+fn request_cost_is_bounded_by_response_size_and_tree_depth() {
     let mut states = [2_000, 20_000].map(|keys| State::new(keys, 600));
     for state in &states {
         state.member.shared.lessor.lock().promote(state.member.now);

@@ -11,7 +11,7 @@ use api::etcdserverpb::{
     AuthRoleAddRequest, AuthUserAddRequest, Compare, InternalRaftRequest, PutRequest, RangeRequest,
     RequestOp, TxnRequest,
 };
-use api::limits::{NAME_BYTES, TXN_ANSWER_BYTES, TXN_DEPTH_IN_LOG, TXN_STACK_BYTES};
+use api::limits::{NAME_BYTES, TXN_RESPONSE_BYTES, TXN_DEPTH_IN_LOG, TXN_STACK_BYTES};
 use api::membershippb::ClusterVersionSetRequest;
 use api::mvccpb::KeyValue;
 use api::raftpb::{ConfChange, ConfChangeType};
@@ -127,7 +127,7 @@ fn write(put: PutRequest) -> InternalRaftRequest {
 
 /// A short transaction may read more than any member has memory for, and all of them execute it.
 #[test]
-fn an_answer_that_takes_too_much_memory_is_not_built() {
+fn an_oversized_response_is_not_built() {
     const VALUE: usize = 1 << 20;
     let mut test_member = TestMember::new(Options::default());
     // Once it is read and decoded, the record occupies exactly `VALUE` bytes.
@@ -142,7 +142,7 @@ fn an_answer_that_takes_too_much_memory_is_not_built() {
     };
     let txn = |success| TxnRequest { success, ..TxnRequest::default() };
     let entry = |txn| InternalRaftRequest { txn: Some(txn), ..InternalRaftRequest::default() };
-    let most = TXN_ANSWER_BYTES / VALUE;
+    let most = TXN_RESPONSE_BYTES / VALUE;
     assert!(test_member.request(entry(txn(reads(most)))).outcome.is_ok());
     let mut too_much = reads(most);
     too_much.push(op(tokens("get short").op()));
@@ -150,7 +150,7 @@ fn an_answer_that_takes_too_much_memory_is_not_built() {
     assert!(matches!(refused, Err(ReadFailure::Rejected(Rejection::ReadTooLarge))), "{refused:?}");
     too_much.push(op(Request::RequestPut(put("b", 1))));
     let applied = test_member.request(entry(txn(too_much)));
-    assert_eq!(applied.outcome, Err(Rejection::AnswerTooLarge));
+    assert_eq!(applied.outcome, Err(Rejection::ResponseTooLarge));
     assert_eq!(applied.events.unwrap().1.len(), 1, "what it writes has taken effect");
 }
 
@@ -270,7 +270,7 @@ fn a_write_must_stay_below_the_quota() {
 
 #[test]
 fn a_full_store_accepts_only_the_compaction_counter_of_kubernetes() {
-    let counts = |txn: &str| apply::quota::counts(&tokens(txn).txn());
+    let counts = |txn: &str| apply::quota::is_counter_update(&tokens(txn).txn());
     assert!(counts("if version k = 3 { put k 17 } else { get k }"));
     for other in [
         "if mod k = 3 { put k 17 }",

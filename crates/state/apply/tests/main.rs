@@ -15,5 +15,5 @@ mod replicas;
 mod snapshots;
 mod sums;
 mod support;
-mod takeover;
+mod conversion;
 mod tenancy;

@@ -34,7 +34,7 @@ fn peer_urls(member: &TestMember) -> Vec<String> {
 }
 
 #[test]
-fn a_snapshot_announces_the_room_that_it_needs() {
+fn a_snapshot_reports_the_space_that_it_needs() {
     let mut member = TestMember::new(Options::default());
     let put = Some(PutRequest { key: "k".into(), value: vec![7; 50_000].into(), ..PutRequest::default() });
     member.request(InternalRaftRequest { put, ..Default::default() });

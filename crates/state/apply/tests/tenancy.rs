@@ -114,7 +114,7 @@ fn tenants_and_floors_survive_restarts_snapshots_restores_and_planned_promotions
 }
 
 #[test]
-fn raised_revisions_raise_all_floors_and_keep_the_history_that_is_asked_for() {
+fn a_revision_bump_raises_all_floors_and_preserves_kept_history() {
     for (seconds, compacted) in [(60, -1), (0, 1_010)] {
         let source = || {
             let mut member = with_tenants();
@@ -131,7 +131,7 @@ fn raised_revisions_raise_all_floors_and_keep_the_history_that_is_asked_for() {
 }
 
 #[test]
-fn a_shortage_does_not_count_skipped_revisions_as_history() {
+fn a_cut_does_not_count_skipped_revisions_as_history() {
     let mut member = with_tenants().restore(founder(), Some(1_000));
     run(&mut member, put()).unwrap();
     let mut member = member.restore(founder(), Some(1_000));
@@ -154,7 +154,7 @@ fn skipped_revisions_are_forgotten_once_all_are_compacted() {
 }
 
 #[test]
-fn the_reason_of_a_cut_is_reported_until_a_later_compaction_or_until_no_history_is_kept() {
+fn the_reason_of_a_cut_is_reported_while_it_applies() {
     let after_cut = || {
         let mut member = with_tenants();
         let cut = TenancyChange::Cut(Cut { revision: 2, reason: "full".into() });

@@ -11,7 +11,7 @@ pub struct Caller {
 
 impl Caller {
     /// Whether there is no user.
-    pub fn is_nobody(&self) -> bool {
+    pub fn is_anonymous(&self) -> bool {
         self.user.is_empty() && self.revision == 0
     }
 }

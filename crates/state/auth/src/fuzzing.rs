@@ -27,7 +27,7 @@ pub fn token(input: &[u8]) {
         let _ = simple.user(&format!("letters.{text}"), now);
         let _ = SimpleTokens::index_of(text);
     }
-    // Parses the claims behind a valid signature.
+    // The input is also signed as claims, so that the parser of claims is reached with a valid signature.
     let own = jwt.signed(input).expect("a secret signs");
     let _ = jwt.caller(&own, now);
 
@@ -47,7 +47,7 @@ pub fn token(input: &[u8]) {
 mod tests {
     /// Replays the fuzzer's corpus, see tests/fuzz.
     #[test]
-    fn tokens_of_the_corpus_let_nobody_in() {
+    fn no_token_of_the_corpus_is_accepted() {
         testkit::corpus("token", super::token);
     }
 }

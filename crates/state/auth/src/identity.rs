@@ -1,4 +1,4 @@
-//! The user of a call that goes on, such as a watch or the wait for a lock.
+//! The user of a long-lived call, such as a watch or the wait for a lock.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,12 +8,12 @@ use bytes::Bytes;
 
 use crate::range::{self, Ranges};
 
-/// Who opened a call that goes on. It outlives the token by which the user was known, and ends with the password.
+/// The user who opened a long-lived call. The identity stays valid when the user's token expires, and becomes invalid when the password changes.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Identity {
     /// The user's name; empty if there was none.
     pub(crate) user: String,
-    /// The hash of the password for which the token was given; none if a certificate names the user.
+    /// The hash of the password for which the token was issued; `None` if a client certificate identified the user.
     pub(crate) password: Option<Bytes>,
 }
 
@@ -31,17 +31,17 @@ impl Identity {
     }
 
     /// Whether there is no user.
-    pub fn is_nobody(&self) -> bool {
+    pub fn is_anonymous(&self) -> bool {
         self.user.is_empty()
     }
 }
 
-/// The keys that a user may read at one moment.
+/// The keys that a user may read, as of one auth revision.
 #[derive(Clone, Debug)]
 pub enum Readable {
     /// All keys: authentication is off, or the user has the role `root`.
     All,
-    /// Those that the user's roles permit together.
+    /// The keys that the user's roles permit together, with one set per role.
     Some(Arc<[Arc<Ranges>]>),
     /// No keys: there is no such user any more, or the password has changed.
     None,
@@ -57,7 +57,7 @@ impl Readable {
         }
     }
 
-    /// The same for a range.
+    /// Like [`Readable::covers`], for a [`KeyRange`].
     pub fn covers_range(&self, range: &KeyRange) -> bool {
         match range {
             KeyRange::Key(key) => self.covers(key, &[]),
@@ -67,7 +67,7 @@ impl Readable {
         }
     }
 
-    /// Whether nothing has changed since `before`. May be false all the same, after a snapshot.
+    /// Whether the readable keys are unchanged since `before`. The sets are compared by pointer, so after a snapshot the result may be false although they are equal.
     pub fn is_same(&self, before: &Readable) -> bool {
         match (self, before) {
             (Self::All, Self::All) | (Self::None, Self::None) => true,

@@ -35,7 +35,7 @@ struct Inner {
     method: &'static Method,
     signer: Option<Signer>,
     verifier: Verifier,
-    /// In nanoseconds; negative for tokens that are never valid.
+    /// The time to live of a token, in nanoseconds. If it is negative, tokens are never valid.
     ttl: i128,
 }
 
@@ -141,7 +141,7 @@ impl Jwt {
         Ok(Jwt(Arc::new(Inner { method, signer, verifier, ttl })))
     }
 
-    /// What speaks against the key that signs, if anything does.
+    /// A warning if the signing key is weak.
     pub fn weakness(&self) -> Option<&'static str> {
         match &self.0.signer {
             Some(Signer::Pair(private, _)) => private.weakness(),
@@ -199,15 +199,15 @@ impl Jwt {
         verifier.verify(signed.as_bytes(), &decode(signature)?)?;
         let claims: Value = serde_json::from_slice(&decode(claims)?).ok()?;
         let seconds = now.as_secs_f64();
-        // Both are optional, but must be numbers.
+        // `exp` and `nbf` are optional, but must be numbers if they are present.
         let time = |name: &str| claims.get(name).map_or(Some(None), |time| time.as_f64().map(Some));
-        let is_over = time("exp")?.is_some_and(|time| seconds >= time.trunc());
-        let is_to_come = time("nbf")?.is_some_and(|time| seconds < time.trunc());
-        if is_over || is_to_come {
+        let is_expired = time("exp")?.is_some_and(|time| seconds >= time.trunc());
+        let is_not_yet_valid = time("nbf")?.is_some_and(|time| seconds < time.trunc());
+        if is_expired || is_not_yet_valid {
             return None;
         }
         let revision = claims.get("revision")?.as_f64()?;
-        // The conversion saturates.
+        // The cast of the revision saturates, so an out-of-range number cannot wrap around.
         Some(Caller { user: claims.get("username")?.as_str()?.to_owned(), revision: revision as u64 })
     }
 }

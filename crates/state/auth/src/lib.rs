@@ -38,7 +38,7 @@
 #![forbid(unsafe_code)]
 
 mod caller;
-mod ended;
+mod revoked_tokens;
 mod error;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
@@ -57,7 +57,7 @@ pub use identity::{Identity, Readable};
 pub use jwt::Jwt;
 pub use plain_password::hash_plain_password;
 pub use range::{Ranges, is_grantable};
-pub use shared::{Auth, Ends};
+pub use shared::{Auth, Revocation};
 pub use store::{Damaged, Loader, Store};
 pub use token::{SimpleTokens, TOKEN_LETTERS, TOKEN_LETTERS_COUNT};
 

@@ -103,12 +103,12 @@ pub(crate) fn cover<'a>(
     reach(sets, key, is_enough).is_some_and(is_enough)
 }
 
-/// The first key after `key` that none of the sets contains. One of them must contain `key`.
+/// The first key after `key` that none of the sets contains; `None` if they contain all later keys. One of the sets must contain `key`.
 pub(crate) fn next_gap<'a>(sets: impl Iterator<Item = &'a Ranges> + Clone, key: &[u8]) -> Option<&'a Bytes> {
     if let End::Before(end) = reach(sets, key, |_| false)? { Some(end) } else { None }
 }
 
-/// Follows the intervals of all sets from `key` on, until there is a gap or an end `is_enough`. None if no set contains `key`.
+/// Follows adjacent and overlapping intervals of all sets from `key` on, and returns the end that it reaches. It stops at a gap, or at the first end for which `is_enough` is true. `None` if no set contains `key`.
 fn reach<'a>(
     sets: impl Iterator<Item = &'a Ranges> + Clone,
     key: &[u8],
@@ -177,8 +177,7 @@ mod tests {
         }
     }
 
-    /// A finite set of strings represents all keys: the borders of the ranges, which have at most three
-    /// letters, and keys right behind and far behind each border.
+    /// A finite set of strings represents all keys: the borders of the ranges, which have at most three letters, and keys just after and far after each border.
     #[test]
     fn a_range_is_covered_exactly_if_each_of_its_keys_is_permitted() {
         let borders = strings();
@@ -231,12 +230,12 @@ mod tests {
     fn adjacent_ranges_are_merged() {
         let ranges = of(&[("c", "e"), ("a", "c")]);
         assert!(ranges.covers(b"b", b"d") && !ranges.covers(b"b", b"f") && !ranges.covers(b"e", b""));
-        // The key `a`, and all keys behind it up to `b`.
+        // The key `a`, and all keys after it up to `b`.
         assert!(of(&[("a", ""), ("a\0", "b")]).covers(b"a", b"b"));
         assert!(!of(&[("a", ""), ("a\0\0", "b")]).covers(b"a", b"b"));
     }
 
-    /// From a security advisory of etcd: permission for one key must not permit watching all keys behind it.
+    /// From a security advisory of etcd: permission for one key must not permit watching all keys after it.
     #[test]
     fn permission_for_one_key_does_not_cover_the_keys_after_it() {
         assert!(of(&[("a", "")]).covers(b"a", b""));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 
 use crate::caller::Caller;
-use crate::ended::Ended;
+use crate::revoked_tokens::RevokedTokens;
 use crate::error::Error;
 use crate::identity::Identity;
 use crate::store::Store;
@@ -19,12 +19,12 @@ use crate::token::SimpleTokens;
 #[derive(Clone)]
 pub struct Auth(Arc<Inner>);
 
-/// The tokens that end with a change.
+/// The tokens that a change of the store revokes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ends<'a> {
-    /// None of them.
+pub enum Revocation<'a> {
+    /// No tokens.
     Nothing,
-    /// Those of this user.
+    /// The tokens of this user.
     TokensOf(&'a str),
     /// All tokens.
     AllTokens,
@@ -33,8 +33,8 @@ pub enum Ends<'a> {
 struct Inner {
     store: RwLock<Store>,
     tokens: Mutex<SimpleTokens>,
-    ended: RwLock<Ended>,
-    // Read by every request without a lock; written under the store's lock.
+    revoked_tokens: RwLock<RevokedTokens>,
+    // Copies of the store's values, which every request reads without a lock. They are written under the store's lock.
     enabled: AtomicBool,
     revision: AtomicU64,
     /// The number of times that users, roles, or whether authentication is on, have changed since the start.
@@ -53,9 +53,9 @@ impl Auth {
     pub fn new(store: Store, token_ttl: Duration) -> Self {
         let (enabled, revision) = (store.is_enabled().into(), store.revision().into());
         let tokens = Mutex::new(SimpleTokens::new(token_ttl));
-        let ended = RwLock::new(Ended::all_before(store.revision()));
+        let revoked_tokens = RwLock::new(RevokedTokens::all_before(store.revision()));
         let changes = AtomicU64::new(0);
-        Auth(Arc::new(Inner { store: RwLock::new(store), tokens, ended, enabled, revision, changes }))
+        Auth(Arc::new(Inner { store: RwLock::new(store), tokens, revoked_tokens, enabled, revision, changes }))
     }
 
     /// Whether authentication is on.
@@ -68,8 +68,7 @@ impl Auth {
         self.0.revision.load(Ordering::Acquire)
     }
 
-    /// A number that grows with every change of users, roles, or whether authentication is on. What was permitted at the
-    /// same number still is.
+    /// A number that grows with every change of users, roles, or whether authentication is on. While it is unchanged, the result of an earlier permission check still holds.
     pub fn changes(&self) -> u64 {
         self.0.changes.load(Ordering::Acquire)
     }
@@ -81,28 +80,27 @@ impl Auth {
 
     /// Changes the store. Only for the applying thread.
     pub fn change<T>(&self, change: impl FnOnce(&mut Store) -> T) -> T {
-        self.change_and_end(change, |_| Ends::Nothing)
+        self.change_and_revoke(change, |_| Revocation::Nothing)
     }
 
-    /// Changes the store, and ends the tokens that `ends` names for the result, at the same moment. Only for the applying
-    /// thread.
-    pub fn change_and_end<'a, T>(
+    /// Changes the store, and atomically revokes the tokens that `revocation` returns for the result. Only for the applying thread.
+    pub fn change_and_revoke<'a, T>(
         &self,
         change: impl FnOnce(&mut Store) -> T,
-        ends: impl FnOnce(&T) -> Ends<'a>,
+        revocation: impl FnOnce(&T) -> Revocation<'a>,
     ) -> T {
         let mut store = self.0.store.write();
         let before = (store.is_enabled(), store.revision());
         let result = change(&mut store);
-        match ends(&result) {
-            Ends::Nothing => {}
-            Ends::TokensOf(user) => {
+        match revocation(&result) {
+            Revocation::Nothing => {}
+            Revocation::TokensOf(user) => {
                 self.tokens(|tokens| tokens.forget_user(user));
-                self.0.ended.write().end(user, store.revision());
+                self.0.revoked_tokens.write().revoke_user(user, store.revision());
             }
-            Ends::AllTokens => {
+            Revocation::AllTokens => {
                 self.tokens(SimpleTokens::clear);
-                *self.0.ended.write() = Ended::all_before(store.revision());
+                *self.0.revoked_tokens.write() = RevokedTokens::all_before(store.revision());
             }
         }
         self.0.enabled.store(store.is_enabled(), Ordering::Release);
@@ -113,23 +111,22 @@ impl Auth {
         result
     }
 
-    /// Replaces the store by that of a snapshot. If users or roles have changed meanwhile, all tokens end: this member has
-    /// not seen which of them did, and does not know those that were issued meanwhile either.
+    /// Replaces the store by that of a snapshot. If the auth revision differs, all tokens are revoked, because this member has not seen which users have changed, nor which tokens were issued meanwhile.
     pub fn replace(&self, store: Store) {
         let replaced = |old: &mut Store| {
             let is_changed = old.revision() != store.revision();
             *old = store;
             is_changed
         };
-        self.change_and_end(replaced, |is_changed| if *is_changed { Ends::AllTokens } else { Ends::Nothing });
+        self.change_and_revoke(replaced, |is_changed| if *is_changed { Revocation::AllTokens } else { Revocation::Nothing });
     }
 
-    /// Whether a caller's signed token has ended before its time.
-    pub fn has_ended(&self, caller: &Caller) -> bool {
-        self.0.ended.read().has(caller)
+    /// Whether a caller's signed token was revoked before its expiry.
+    pub fn is_revoked(&self, caller: &Caller) -> bool {
+        self.0.revoked_tokens.read().is_revoked(caller)
     }
 
-    /// The lasting identity of the caller that `caller` finds by a token or a certificate.
+    /// Returns the identity for a long-lived call. `caller` authenticates the client by its token or certificate, and is called again if users change meanwhile.
     ///
     /// # Errors
     /// Those of `caller`.
@@ -141,10 +138,10 @@ impl Auth {
         loop {
             let revision = self.revision();
             let caller = caller()?;
-            if caller.is_nobody() {
+            if caller.is_anonymous() {
                 return Ok(Identity::default());
             }
-            // If users have changed since, the token may have ended, and the password may be another one.
+            // If the auth revision has changed, the token may be revoked and the stored password may be a new one, so the loop retries.
             let identity =
                 self.read(|store| (store.revision() == revision).then(|| store.identity(&caller.user)));
             if let Some(Identity { user, password }) = identity {
@@ -160,7 +157,7 @@ impl Auth {
 
     /// The user of a simple token, with the current auth revision. Authentication must be on.
     pub fn caller_of_token(&self, token: &str, now: Duration) -> Option<Caller> {
-        // The revision is read first: after a change in between, the caller's revision is too old.
+        // The revision is read first. If users change in between, the caller gets an old revision and is refused, which is the safe outcome.
         let revision = self.revision();
         let user = self.tokens(|tokens| tokens.user(token, now))?;
         Some(Caller { user, revision })

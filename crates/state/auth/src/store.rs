@@ -8,7 +8,7 @@
 //! - the rows are etcd's: users by name in `authUsers`, roles in `authRoles`, and in `auth` the revision in
 //!   eight bytes and whether authentication is on in one;
 //! - names are [escaped](api::raw_text) in memory, and have their original bytes in rows;
-//! - `permitted` is a function of roles, and `holders` one of users.
+//! - `permitted` is derived from `roles`, and `holders` from `users`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
@@ -40,7 +40,7 @@ const REVISION: &[u8] = b"authRevision";
 /// The auth revision of a new store. In etcd each member writes it at its first start.
 const FIRST_REVISION: u64 = 1;
 
-/// Base64 as Go's decoder accepts it, with trailing bits.
+/// Base64 that tolerates non-zero trailing bits, as Go's decoder does.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &base64::alphabet::STANDARD,
     GeneralPurposeConfig::new()
@@ -48,10 +48,10 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
         .with_decode_padding_mode(DecodePaddingMode::RequireCanonical),
 );
 
-/// The permissions of a role. Its users have no copies of them.
+/// The keys that a role may read and write. Checks look them up by role, so users hold no copies.
 #[derive(Clone, Debug)]
 struct Permitted {
-    /// Replaced only if it changes, so that open watches are not checked again.
+    /// The `Arc` is replaced only if the set changes. Open watches compare it by pointer, and so are not checked again needlessly.
     read: Arc<Ranges>,
     write: Ranges,
 }
@@ -76,9 +76,9 @@ pub struct Store {
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
-    /// By role. A check looks up each role of its user.
+    /// The permitted keys of each role. A check looks up each role of its user.
     permitted: HashMap<String, Permitted, foldhash::fast::FixedState>,
-    /// The users of each role, so that its deletion costs nothing for others.
+    /// The users of each role, so that deleting a role need not visit all users.
     holders: BTreeMap<String, BTreeSet<String>>,
     /// Changes of rows since the last [`Store::take_ops`].
     ops: Vec<TableOp>,
@@ -161,6 +161,8 @@ impl Store {
 
     // Users.
 
+    /// Adds a user.
+    ///
     /// # Errors
     /// [`Error::UserEmpty`], [`Error::UserAlreadyExist`], [`Error::NoPasswordUser`].
     pub fn add_user(&mut self, request: &AuthUserAddRequest) -> Result<(), Error> {
@@ -179,6 +181,8 @@ impl Store {
         Ok(())
     }
 
+    /// Deletes a user.
+    ///
     /// # Errors
     /// [`Error::InvalidManagement`] for `root` while authentication is on, [`Error::UserNotFound`].
     pub fn delete_user(&mut self, name: &str) -> Result<(), Error> {
@@ -192,6 +196,8 @@ impl Store {
         Ok(())
     }
 
+    /// Replaces the hash of a user's password.
+    ///
     /// # Errors
     /// [`Error::UserNotFound`], [`Error::NoPasswordUser`].
     pub fn change_password(&mut self, request: &AuthUserChangePasswordRequest) -> Result<(), Error> {
@@ -203,6 +209,8 @@ impl Store {
         Ok(())
     }
 
+    /// Grants a role to a user. Does nothing if the user has it already.
+    ///
     /// # Errors
     /// [`Error::UserNotFound`], [`Error::RoleNotFound`].
     pub fn grant_role(&mut self, user: &str, role: &str) -> Result<(), Error> {
@@ -248,7 +256,7 @@ impl Store {
         self.users.keys().cloned().collect()
     }
 
-    /// The most bytes of memory that a list of users, of roles, or of the permissions of `role` occupies.
+    /// An upper bound for the memory of a response, in bytes: of the permissions of `role`, or with `None` of the list of users or roles.
     pub fn list_bytes(&self, role: Option<&str>) -> usize {
         let Some(role) = role else {
             return self
@@ -358,7 +366,7 @@ impl Store {
                 known.perm_type = permission.perm_type;
             }
             _ => {
-                // Copied, because slices would keep the whole entry in memory.
+                // The keys are copied, because slices would keep the whole log entry in memory.
                 role.key_permission.push(Permission {
                     perm_type: permission.perm_type,
                     key: Bytes::copy_from_slice(&permission.key),
@@ -372,9 +380,8 @@ impl Store {
         Ok(())
     }
 
-    /// What a role may do by its permissions for exactly this range, if [`Store::grant_permission`] would leave one of them
-    /// beside the new one, since it is not the first one with its key.
-    pub fn permission_kept_beside(&self, role: &str, new: &Permission) -> Option<i32> {
+    /// [`Store::grant_permission`] updates only the first permission with the key of `new`. If the role has a later permission for exactly the range of `new`, which a grant would leave in place, returns the combined type of all its permissions for that range.
+    pub fn permission_kept_by_grant(&self, role: &str, new: &Permission) -> Option<i32> {
         let with_key = self.roles.get(role)?.key_permission.iter().filter(|known| known.key == new.key);
         with_key.clone().skip(1).find(|known| known.range_end == new.range_end)?;
         let kinds = with_key.filter(|known| known.range_end == new.range_end).map(|known| known.perm_type);
@@ -383,9 +390,9 @@ impl Store {
             .reduce(|a, b| if a == b { a } else { Type::Readwrite.into() })
     }
 
-    /// The kinds of a role's permissions for exactly this range, if other members may have another permission with that key first.
-    /// etcd's sort does not keep the order of equal keys, and a member that takes over its data inherits the result. Without etcd, a
-    /// short list counts as ordered, to spare its watches. `docs/reference/clusters.md` has the case in which that is wrong.
+    /// Returns the types of a role's permissions for exactly the range of `new`, if members may disagree on which permission with that start key comes first. Otherwise the result is empty.
+    ///
+    /// etcd's sort is unstable for more than 12 permissions, and a member that is converted from etcd inherits the resulting order. If no member runs etcd, a shorter list counts as ordered, so that a grant does not cancel its watches. `docs/reference/clusters.md` describes the case in which that assumption is wrong.
     pub fn permissions_in_unknown_order(&self, role: &str, new: &Permission, has_etcd: bool) -> Vec<i32> {
         const SORTED_STABLY: usize = 12;
         let all = self.roles.get(role).map_or(&[][..], |role| &role.key_permission);
@@ -436,7 +443,7 @@ impl Store {
         Ok(user.and_then(|user| range::next_gap(self.ranges_of(user, access), key).cloned()))
     }
 
-    /// The caller's user, if its permissions cover these keys. `None` if it needs none.
+    /// Returns the caller's user if its permissions cover these keys, and an error if they do not. `None` if no permission is needed, because authentication is off or the user has the role `root`.
     fn covering(
         &self,
         caller: &Caller,
@@ -497,13 +504,13 @@ impl Store {
         if has_root_role(user) { Ok(()) } else { Err(Error::PermissionDenied) }
     }
 
-    /// The identity of a user who has shown the present password.
+    /// The identity of a user who has authenticated with the current password.
     pub(crate) fn identity(&self, user: &str) -> Identity {
         let password = self.users.get(user).map(|user| user.password.clone()).unwrap_or_default();
         Identity { user: user.to_owned(), password: Some(password) }
     }
 
-    /// The caller with this identity now.
+    /// Converts an identity into a caller at the current auth revision.
     ///
     /// # Errors
     /// [`Error::InvalidToken`] once the password has changed or the user is gone.
@@ -519,7 +526,7 @@ impl Store {
         Ok(Caller { user: identity.user.clone(), revision: self.revision })
     }
 
-    /// The keys that somebody may read now.
+    /// The keys that the user with this identity may read now.
     pub fn readable(&self, identity: &Identity) -> Readable {
         if !self.enabled {
             return Readable::All;
@@ -651,7 +658,7 @@ impl Loader {
         Ok(())
     }
 
-    /// The store.
+    /// Builds the store from the added rows. A new store gets its first auth revision here.
     pub fn finish(self) -> Store {
         let Loader { enabled, revision, users, roles } = self;
         let permitted = roles.iter().map(|(name, role)| (name.clone(), Permitted::of(role))).collect();

@@ -85,12 +85,12 @@ fn permissions_that_a_grant_would_not_replace_add_up() {
         ("b", Type::Read, None),
     ] {
         let new = grant(&mut store, "r", kind, "a", range_end);
-        assert_eq!(store.permission_kept_beside("r", &new), kept.map(i32::from), "{new:?}");
+        assert_eq!(store.permission_kept_by_grant("r", &new), kept.map(i32::from), "{new:?}");
     }
 }
 
 #[test]
-fn the_order_of_permissions_with_one_key_is_unknown_beside_etcd_or_in_a_role_with_more_than_12() {
+fn permission_order_is_unknown_with_etcd_or_in_large_roles() {
     let mut store = Store::default();
     store.add_role("r").unwrap();
     grant(&mut store, "r", Type::Write, "a", "b");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use api::authpb::UserAddOptions;
 use api::etcdserverpb::{AuthUserAddRequest, AuthUserChangePasswordRequest};
-use auth::{Auth, Caller, Ends, Error, SimpleTokens, Store, hash_plain_password};
+use auth::{Auth, Caller, Revocation, Error, SimpleTokens, Store, hash_plain_password};
 
 const NOW: Duration = Duration::from_secs(1);
 
@@ -30,13 +30,13 @@ fn change_password(auth: &Auth, name: &str) {
     let hashed_password = "b3RoZXI=".to_owned();
     let change =
         AuthUserChangePasswordRequest { name: name.to_owned(), hashed_password, ..Default::default() };
-    let changed = auth.change_and_end(|store| store.change_password(&change), |_| Ends::TokensOf(name));
+    let changed = auth.change_and_revoke(|store| store.change_password(&change), |_| Revocation::TokensOf(name));
     changed.unwrap();
 }
 
 /// A member that was behind does not see the entries by which passwords were changed meanwhile.
 #[test]
-fn tokens_end_with_a_snapshot_that_brings_other_users() {
+fn a_snapshot_with_changed_users_revokes_all_tokens() {
     let (behind, ahead) = (users(), users());
     let token = behind.tokens(|tokens| tokens.assign("ann", "abcdefghijklmnop", 12, NOW));
     let known = |auth: &Auth| auth.caller_of_token(&token, NOW).is_some();
@@ -46,7 +46,7 @@ fn tokens_end_with_a_snapshot_that_brings_other_users() {
     behind.replace(ahead.read(Store::clone));
     assert!(!known(&behind));
     let signed = Caller { user: "ann".to_owned(), revision: ahead.revision() - 1 };
-    assert!(behind.has_ended(&signed) && !behind.has_ended(&Caller { revision: ahead.revision(), ..signed }));
+    assert!(behind.is_revoked(&signed) && !behind.is_revoked(&Caller { revision: ahead.revision(), ..signed }));
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn an_identity_outlives_its_token_and_not_its_password() {
     let ann = auth.identify(false, caller).unwrap();
     let by_certificate = auth.identify(true, caller).unwrap();
     let nobody = auth.identify(false, || Ok(Caller::default())).unwrap();
-    assert_eq!((ann.user(), ann.is_nobody(), nobody.is_nobody()), ("ann", false, true));
+    assert_eq!((ann.user(), ann.is_anonymous(), nobody.is_anonymous()), ("ann", false, true));
     let user = |identity| auth.read(|store| store.caller(identity)).map(|caller| caller.user);
     auth.tokens(|tokens| tokens.clear());
     change_password(&auth, "root");
@@ -72,9 +72,9 @@ fn an_identity_outlives_its_token_and_not_its_password() {
 }
 
 #[test]
-fn only_a_caller_without_name_and_revision_is_nobody() {
+fn only_a_caller_without_name_and_revision_is_anonymous() {
     for (user, revision, expected) in [("", 0, true), ("", 7, false), ("ann", 0, false), ("ann", 7, false)] {
-        assert_eq!(Caller { user: user.into(), revision }.is_nobody(), expected, "{user}@{revision}");
+        assert_eq!(Caller { user: user.into(), revision }.is_anonymous(), expected, "{user}@{revision}");
     }
 }
 

@@ -20,7 +20,7 @@ use crate::manifest::{
     cluster_folder, hex,
 };
 use crate::objects::{Objects, Pieces};
-use crate::seal::Keys;
+use crate::encryption::Keys;
 
 /// The size of the pieces of an upload. The parts of a multipart upload are multiples of it.
 const PIECE: usize = 128 << 10;
@@ -39,15 +39,15 @@ pub struct Archive {
     zstd: bool,
 }
 
-/// A full backup that is being made.
-pub struct Taken {
-    /// The last entry in it, the revision then, and when that was.
+/// A full backup whose bytes are still being produced.
+pub struct PendingFull {
+    /// The state that the backup contains: its last entry, its revision and its time.
     pub moment: Moment,
-    /// That entry's index and term, and the members then.
+    /// The index and the term of the last entry, and the Raft configuration at that entry.
     pub meta: SnapshotMeta,
-    /// The bytes of the database with its SHA-256.
+    /// The size of the snapshot in bytes, including the SHA-256 at its end.
     pub size: u64,
-    /// These bytes.
+    /// The snapshot's bytes, as they are produced.
     pub pieces: Pieces,
 }
 
@@ -69,7 +69,7 @@ impl Archive {
         Archive { zstd, ..self }
     }
 
-    /// The same backups with another guard, or with none.
+    /// Returns a handle whose accesses `guard` checks against the cluster's record, or an unchecked handle for `None`.
     pub(crate) fn guarded(&self, guard: Option<Guard>) -> Archive {
         Archive {
             root: self.root.guarded(guard.clone()),
@@ -88,7 +88,7 @@ impl Archive {
         let mut found = Vec::new();
         for cluster in ids.filter_map(|name| u64::from_str_radix(name, 16).ok()) {
             let archive = Archive::of(root, cluster, keys.clone());
-            // Members register before there is a backup.
+            // Members register in the folder before the first backup, so a folder with only registrations has no backups.
             if archive.objects.folders().await?.iter().any(|name| name != MEMBERS) {
                 found.push(archive);
             }
@@ -128,14 +128,14 @@ impl Archive {
         self.objects.put(&format!("{PUBLISHED}/{file}"), Vec::new()).await
     }
 
-    /// Uploads a full backup while it is being made. `unique` keeps its name apart from those of other writers.
-    pub(crate) async fn write_full(&self, full: Taken, unique: u64) -> Result<Full, Error> {
-        let Taken { moment: Moment { time, index, revision }, meta, size, mut pieces } = full;
+    /// Uploads a full backup while it is being produced. `unique` is a random number that distinguishes its name from those of other writers.
+    pub(crate) async fn write_full(&self, full: PendingFull, unique: u64) -> Result<Full, Error> {
+        let PendingFull { moment: Moment { time, index, revision }, meta, size, mut pieces } = full;
         let (term, conf_state) = (meta.term.0, hex(&meta.conf_state.encode()));
         let stamp = chrono::DateTime::from_timestamp(time, 0).unwrap_or_default().format("%Y%m%dT%H%M%SZ");
         let name = format!("{FULLS}/{index:020}-{term:010}-{stamp}-{unique:016x}.db");
         let pieces = stream::poll_fn(move |context| pieces.poll_recv(context)).map_err(Error::Local);
-        // Only the encoding of a full backup rests: increments have to keep up with clients.
+        // Only full backups are paced. Increments have to keep up with the clients' writes.
         let pieces = pieces.inspect_ok(|piece| pace::worked(piece.len()));
         let (sha256, stored) = self.write(&name, size, pieces).await?;
         let (entry, stored) = (String::new(), Some(stored));
@@ -154,7 +154,7 @@ impl Archive {
         })
     }
 
-    /// Uploads an increment while its entries are being read. `unique` keeps its name apart from those of other writers.
+    /// Uploads an increment while its entries are being read. `unique` is a random number that distinguishes its name from those of other writers.
     pub(crate) async fn write_increment(
         &self,
         outline: Outline,
@@ -234,6 +234,7 @@ impl Archive {
         bytes: u64,
     ) -> impl Stream<Item = Result<Increment, Error>> + 'a {
         let batches = std::iter::from_fn(move || {
+            // The increments that fit into `bytes` together. A batch has at least one.
             let fitting = parts
                 .iter()
                 .take(INCREMENTS_IN_FLIGHT)
@@ -269,7 +270,7 @@ impl Archive {
         self.read((&full.name, full.stored.as_ref()), (full.size, &full.sha256), sink).await
     }
 
-    /// Reads a full backup, and checks its checksum. An encrypted one without a stored checksum is checked only if its key is given.
+    /// Reads a full backup, and verifies its checksum. If the backup is encrypted and the manifest has no checksum of the encrypted bytes, the check needs the key, and is skipped without it.
     pub(crate) async fn check_full(&self, full: &Full) -> Result<(), Error> {
         let Some(expected) = full.stored.as_ref().and_then(|stored| stored.sha256.as_ref()) else {
             return match self.read_full(full, |_: Bytes| Ok(())).await {
@@ -293,17 +294,18 @@ impl Archive {
         Ok(())
     }
 
-    /// Leaves a note that an object is damaged, since a listing cannot show that. The caller may have no permission to write.
+    /// Writes a note that an object is damaged, since a listing cannot show that. A failure is ignored, because the caller may have no permission to write.
     pub(crate) async fn note_damage(&self, name: &str) {
         let _ = self.objects.put(&format!("{PUBLISHED}/{}", damage_note(name)), Vec::new()).await;
         self.request_recheck(&damage_note(name)).await;
     }
 
-    /// Makes a running leader read the folder now. False if this fails; its next audit then does that.
+    /// Writes a note that makes a running leader read the folder now. Returns false if the write fails. The leader then reads the folder at its next periodic check.
     pub(crate) async fn request_recheck(&self, cause: &str) -> bool {
         self.objects.put(&format!("{PUBLISHED}/{RECHECK}{cause}"), Vec::new()).await.is_ok()
     }
 
+    /// Downloads and decodes an object into `sink`, and verifies its size and checksum.
     async fn read(
         &self,
         object: Listed<'_>,

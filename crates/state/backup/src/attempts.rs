@@ -1,4 +1,4 @@
-//! Keeps a job that ends its process from ending one leader after another.
+//! Keeps a job that crashes its process from crashing one leader after another.
 //!
 //! A leader writes the empty object `job/JOB-MEMBER-UNIQUE` before it starts a job. It deletes that
 //! record when the job ends in any way that the process survives, including a leader change and an
@@ -25,7 +25,7 @@ const JOBS: &str = "job";
 /// The suffix of the object that cancels a record.
 const ENDED: &str = ".ended";
 
-/// The time that a former leader has to remove its record before the wait is reported.
+/// How long a former leader gets to remove its record before the new leader reports that the job is waiting.
 const HANDOVER: Duration = Duration::from_secs(4);
 
 /// How often a waiting job lists the records, and a failed removal is repeated.
@@ -43,7 +43,7 @@ pub enum Job {
 }
 
 impl Job {
-    /// The prefix of the names of its records.
+    /// The prefix of the names of this job's records.
     fn prefix(self) -> String {
         let name = match self {
             Job::Full => "full",
@@ -57,16 +57,16 @@ impl Job {
 /// Why a job is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Urgency {
-    /// An operator has requested it.
+    /// An operator has requested the job.
     Requested,
-    /// New writes cannot be restored without it.
+    /// New writes cannot be restored until the job has run.
     Needed,
-    /// Its time has come.
+    /// The job's schedule makes it due.
     Scheduled,
 }
 
 impl Urgency {
-    /// How long the job waits after so many attempts that have not ended.
+    /// How long the job waits if `attempts` earlier attempts have left their records.
     fn delay(self, attempts: usize) -> Duration {
         let (first, longest) = match self {
             Urgency::Requested => (0, 0),
@@ -81,11 +81,11 @@ impl Urgency {
 /// The records of one job at the last listing.
 #[derive(Clone, Default)]
 struct Records {
-    /// The attempts of other processes that have not ended.
+    /// The records of other processes' attempts, which are still running or have crashed.
     open: BTreeSet<String>,
     /// The records that an object with the suffix [`ENDED`] cancels.
     cancelled: Vec<String>,
-    /// When the newest open one was first seen.
+    /// When this process first saw the newest record in `open`.
     since: Duration,
     /// When a waiting job lists the folder again.
     expires: Duration,
@@ -106,7 +106,7 @@ pub(crate) struct Attempts<'a, S> {
     ended: Mutex<BTreeSet<String>>,
 }
 
-/// Marks an attempt as ended when it is dropped, so also when its job is cancelled.
+/// A guard that marks an attempt as ended when it is dropped, which includes the cancellation of its job.
 struct Running<'a> {
     record: String,
     ended: &'a Mutex<BTreeSet<String>>,
@@ -123,7 +123,7 @@ impl<'a, S: Source> Attempts<'a, S> {
         Attempts { source, archive, listed: Mutex::default(), ended: Mutex::default() }
     }
 
-    /// Runs `work` as an attempt at `job`. Returns none if the job has to wait; call it again then.
+    /// Runs `work` as an attempt at `job`. Returns `None` if the job has to wait, and the caller then retries later.
     pub(crate) async fn run<T>(
         &self,
         job: Job,
@@ -195,7 +195,7 @@ impl<'a, S: Source> Attempts<'a, S> {
         Ok((open, cancelled))
     }
 
-    /// Removes the records of cancelled jobs, and those that a failing bucket has kept. Never returns.
+    /// Keeps removing the records of ended attempts that remain because the job was cancelled or the bucket failed. Never returns.
     pub(crate) async fn tidy(&self) {
         loop {
             if self.remove_ended().await {
@@ -206,7 +206,7 @@ impl<'a, S: Source> Attempts<'a, S> {
         }
     }
 
-    /// Removes the records of the attempts that have ended. False if the bucket has failed.
+    /// Removes the records of the attempts that have ended. Returns false if the bucket has failed.
     pub(crate) async fn remove_ended(&self) -> bool {
         let objects = &self.archive.objects;
         let ended = self.ended.lock().clone();

@@ -7,7 +7,7 @@
 //! - the manifest existed when the writer's timeline began, so the new timeline replaces the old one.
 //!
 //! A manifest that no other one follows is a *head*. Two heads mean that two clusters have written at the same time, and nothing
-//! in the folder can tell which of them matters. Then the operator decides.
+//! in the folder shows which of them is the right one. Then the operator decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,18 +15,18 @@ use std::sync::Arc;
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::legacy;
-use crate::manifest::{FULLS, Id, IncrementName, LOGS, Listed, MANIFESTS, Manifest, Name, Owner, PUBLISHED};
+use crate::manifest::{FULLS, Id, IncrementName, LOGS, Listed, MANIFESTS, Manifest, ManifestName, Owner, PUBLISHED};
 use crate::objects::Object;
 use crate::planted::{Fault, is_planted};
 use crate::segments;
 use crate::segments::Base;
-use crate::tail::{NoteName, Tail};
+use crate::tail::{TailNoteName, Tail};
 use crate::timeline::Timeline;
 
 /// How often a reader lists again because manifests were replaced while it read them.
 const LISTINGS: usize = 10;
 
-/// Makes [`Catalog::list_objects`] list only full backups.
+/// The value of `from` that makes [`Catalog::list_objects`] list only full backups.
 pub(crate) const NO_INCREMENTS: u64 = u64::MAX;
 
 /// How many manifests of a group are tried if the newest ones are damaged.
@@ -41,18 +41,18 @@ pub(crate) const DELETED: &str = ".deleted";
 /// The suffix of a note in `published` that an object was found damaged.
 pub(crate) const DAMAGED: &str = ".damaged";
 
-/// The file name of that note.
+/// The file name of the note that `object` is damaged.
 pub(crate) fn damage_note(object: &str) -> String {
     format!("{}{DAMAGED}", object.rsplit('/').next().unwrap_or(object))
 }
 
-/// The prefix of a note in `published` that makes a running leader read the folder. It sorts after all markers.
+/// The prefix of a note in `published` that makes a running leader read the folder. The prefix sorts after all markers, so the leader's polls list such notes.
 pub(crate) const RECHECK: &str = "recheck-";
 
-/// The suffix of a note in `published` that a timeline has begun. Its first full backup may take long, or never be finished.
+/// The suffix of a note in `published` that a new timeline has begun. The note is needed because the timeline's first full backup may be slow, or never finish.
 const BEGUN: &str = ".begun";
 
-/// The file name of that note: the revision of the new timeline, and the last manifest of a timeline that it replaces, if there is one.
+/// The file name of the note that a timeline has begun at `revision`. `after` is the last manifest of the timeline that it replaces, or empty.
 pub(crate) fn beginning_note(revision: i64, after: &str) -> String {
     format!("{revision}-{after}{BEGUN}")
 }
@@ -70,16 +70,16 @@ async fn list_files(archive: &Archive, folder: &str) -> Result<BTreeMap<String, 
     Ok(archive.objects.list(folder).await?.into_iter().map(file).collect())
 }
 
-/// A manifest that could be read.
+/// A readable manifest with its parsed file name.
 #[derive(Clone, Debug)]
-pub(crate) struct Entry {
-    pub(crate) name: Name,
+pub(crate) struct CatalogEntry {
+    pub(crate) name: ManifestName,
     pub(crate) manifest: Arc<Manifest>,
 }
 
-impl Entry {
+impl CatalogEntry {
     /// Whether this manifest is a later one than `other`, and lists all its entries.
-    pub(crate) fn includes(&self, other: &Name) -> bool {
+    pub(crate) fn includes(&self, other: &ManifestName) -> bool {
         let own = &self.name;
         let has_beginning = match Base::decode(own.full, self.manifest.full.index) {
             Base::Open { full } => other.full == full,
@@ -91,7 +91,7 @@ impl Entry {
     }
 
     /// Whether `other` precedes this manifest.
-    pub(crate) fn follows(&self, other: &Name) -> bool {
+    pub(crate) fn follows(&self, other: &ManifestName) -> bool {
         if self.name.writer == other.writer {
             return self.name.rank() > other.rank();
         }
@@ -102,22 +102,22 @@ impl Entry {
     }
 }
 
-/// Manifests by their file name. They never change, so a writer reads each only once.
+/// Manifests by their file name. A manifest never changes, so a writer downloads each only once.
 pub(crate) type Cache = BTreeMap<String, Arc<Manifest>>;
 
-/// The contents of a cluster's folder at about one time.
+/// The contents of a cluster's folder, from listings that were made shortly after each other.
 #[derive(Debug, Default)]
 pub struct Catalog {
     /// All manifests, including replaced and missing ones, each writer's in order.
-    pub(crate) names: Vec<Name>,
+    pub(crate) names: Vec<ManifestName>,
     /// The newest readable manifest of each group, in the order of the groups.
-    pub(crate) entries: Vec<Entry>,
-    /// The groups of segments that were not read, each with that of the whole manifest which has replaced it.
+    pub(crate) entries: Vec<CatalogEntry>,
+    /// Maps each group of segments that was not read to the group of the whole manifest that has replaced it.
     absorbed: BTreeMap<(Id, u64), (Id, u64)>,
     /// Manifests that are damaged or missing and that no later one of their group replaces, with the cause.
-    pub(crate) broken: Vec<(Name, String)>,
-    /// Manifests that were deleted on purpose, but have a marker: it arrived late, or see [`legacy::may_have_pruned`].
-    pub(crate) pruned: Vec<Name>,
+    pub(crate) broken: Vec<(ManifestName, String)>,
+    /// Manifests that were deleted on purpose, but still have a marker. Either the marker arrived late, or the first release has left it ([`legacy::may_have_pruned`]).
+    pub(crate) pruned: Vec<ManifestName>,
     /// The tails that have entries after the manifests of their timeline.
     pub(crate) tails: Vec<Tail>,
     /// The files in `published`, and when each was written, by the bucket's clock.
@@ -141,8 +141,7 @@ impl Catalog {
         Ok(catalog)
     }
 
-    /// Reads the manifests. One that is gone was usually replaced, so this lists again. It counts as missing only if it is
-    /// still listed then.
+    /// Reads the manifests. A listed manifest that cannot be found has usually been replaced, so the folder is listed again. The manifest counts as missing only if it is still listed then.
     pub(crate) async fn of_manifests(archive: &Archive, cache: &mut Cache) -> Result<Catalog, Error> {
         let mut gone_before = BTreeSet::new();
         for _ in 0..LISTINGS {
@@ -188,17 +187,17 @@ impl Catalog {
 
     /// Lists the manifests and the markers, and reads none.
     pub(crate) async fn of_names(archive: &Archive) -> Result<Catalog, Error> {
-        Catalog::with_markers(archive, list_files(archive, PUBLISHED).await?).await
+        Catalog::list_manifests(archive, list_files(archive, PUBLISHED).await?).await
     }
 
-    /// Lists the manifests, after the markers. Without those, a manifest that is lost goes unnoticed.
-    pub(crate) async fn with_markers(
+    /// Lists the manifests, and combines them with `markers`, which the caller has listed before. If `markers` is empty, a lost manifest goes unnoticed.
+    pub(crate) async fn list_manifests(
         archive: &Archive,
         markers: BTreeMap<String, i64>,
     ) -> Result<Catalog, Error> {
         let written = list_files(archive, MANIFESTS).await?;
         let files: BTreeSet<&String> = markers.keys().chain(written.keys()).collect();
-        let mut names: Vec<Name> = files.into_iter().filter_map(|file| Name::parse(file)).collect();
+        let mut names: Vec<ManifestName> = files.into_iter().filter_map(|file| ManifestName::parse(file)).collect();
         legacy::assign_timelines(&mut names);
         names.sort_by_key(|name| (name.writer, name.rank()));
         let (pruned, names) = names.into_iter().partition(|name| {
@@ -213,7 +212,7 @@ impl Catalog {
         archive: &Archive,
         cache: &mut Cache,
     ) -> Result<BTreeSet<String>, Error> {
-        let mut groups: BTreeMap<(Id, u64), Vec<&Name>> = BTreeMap::new();
+        let mut groups: BTreeMap<(Id, u64), Vec<&ManifestName>> = BTreeMap::new();
         for name in &self.names {
             groups.entry(name.group()).or_default().push(name);
         }
@@ -234,7 +233,7 @@ impl Catalog {
                 match read {
                     Ok(manifest) => {
                         cache.insert(name.file.clone(), Arc::clone(&manifest));
-                        self.entries.push(Entry { name: name.clone(), manifest });
+                        self.entries.push(CatalogEntry { name: name.clone(), manifest });
                         break;
                     }
                     Err(error) if error.is_missing() => {
@@ -252,10 +251,10 @@ impl Catalog {
         // A later writer's copy replaces a broken manifest.
         self.broken.retain(|(name, _)| !self.entries.iter().any(|entry| entry.includes(name)));
         let is_pruned =
-            |name: &Name| gone.contains(&name.file) && legacy::may_have_pruned(&self.entries, name);
+            |name: &ManifestName| gone.contains(&name.file) && legacy::may_have_pruned(&self.entries, name);
         let (pruned, broken): (Vec<_>, _) =
             std::mem::take(&mut self.broken).into_iter().partition(|(name, _)| is_pruned(name));
-        let is_in_group = |name: &&Name| {
+        let is_in_group = |name: &&ManifestName| {
             !self.written.contains_key(&name.file)
                 && pruned.iter().any(|(one, _)| one.group() == name.group())
         };
@@ -264,12 +263,12 @@ impl Catalog {
         Ok(gone)
     }
 
-    /// Reads the tails that no manifest has overtaken.
+    /// Reads the tails that reach further than the manifests of their timeline.
     async fn read_tails(&mut self, archive: &Archive) -> Result<(), Error> {
         let notes =
-            Vec::from_iter(self.markers.keys().filter_map(|file| Some((file, NoteName::parse(file)?))));
+            Vec::from_iter(self.markers.keys().filter_map(|file| Some((file, TailNoteName::parse(file)?))));
         let timelines = if notes.is_empty() { Vec::new() } else { self.timelines() };
-        for (file, NoteName { timeline: id, last }) in notes {
+        for (file, TailNoteName { timeline: id, last }) in notes {
             if timelines.iter().any(|one| one.end.name.timeline == id && one.last().index < last) {
                 self.tails.extend(Tail::read(archive, file).await?);
             }
@@ -277,37 +276,37 @@ impl Catalog {
         Ok(())
     }
 
-    /// The group whose newest manifest stands for this one.
-    pub(crate) fn group_of(&self, name: &Name) -> (Id, u64) {
+    /// The group of `name`, or the group of the whole manifest that has replaced it.
+    pub(crate) fn group_of(&self, name: &ManifestName) -> (Id, u64) {
         self.absorbed.get(&name.group()).copied().unwrap_or(name.group())
     }
 
     /// The newest readable manifest of a group.
-    pub(crate) fn entry(&self, group: (Id, u64)) -> Option<&Entry> {
+    pub(crate) fn entry(&self, group: (Id, u64)) -> Option<&CatalogEntry> {
         self.entries.get(self.entries.binary_search_by_key(&group, |entry| entry.name.group()).ok()?)
     }
 
     /// The timelines, the oldest first. A timeline that has forked, because a member's disk was cloned, appears once for each branch.
     pub fn timelines(&self) -> Vec<Timeline> {
         let of_writers = self.entries.chunk_by(|one, other| one.name.writer == other.name.writer);
-        let lasts: Vec<&Entry> =
+        let lasts: Vec<&CatalogEntry> =
             of_writers.filter_map(|own| own.iter().max_by_key(|entry| entry.name.rank())).collect();
-        let is_last_of_timeline = |last: &&Entry| {
+        let is_last_of_timeline = |last: &&CatalogEntry| {
             !lasts.iter().any(|other| other.name.timeline == last.name.timeline && other.follows(&last.name))
         };
-        let ends: Vec<&Entry> = lasts.iter().copied().filter(is_last_of_timeline).collect();
-        let timeline = |&end: &&Entry| {
+        let ends: Vec<&CatalogEntry> = lasts.iter().copied().filter(is_last_of_timeline).collect();
+        let timeline = |&end: &&CatalogEntry| {
             let is_forked = ends.iter().filter(|other| other.name.timeline == end.name.timeline).count() > 1;
             let id = if is_forked { end.name.writer } else { end.name.timeline };
-            let is_own = |entry: &&Entry| {
+            let is_own = |entry: &&CatalogEntry| {
                 entry.name == end.name || entry.name.timeline == end.name.timeline && end.follows(&entry.name)
             };
             let entries = self.entries.iter().filter(is_own).cloned().collect();
             let timeline = Timeline::new(id, end.clone(), entries, !self.is_replaced(end));
-            let is_rival = |other: &&Entry| self.are_concurrent(end, other) && !self.is_retired(&other.name);
+            let is_competitor = |other: &&CatalogEntry| self.are_concurrent(end, other) && !self.is_retired(&other.name);
             Timeline {
                 is_retired: self.is_retired(&end.name),
-                has_rival: ends.iter().any(is_rival),
+                has_competitor: ends.iter().any(is_competitor),
                 tails: self.tails.iter().filter(|tail| tail.continues(&timeline)).cloned().collect(),
                 ..timeline
             }
@@ -318,7 +317,7 @@ impl Catalog {
     }
 
     /// Whether the timelines that end with these manifests were written at the same time.
-    pub(crate) fn are_concurrent(&self, one: &Entry, other: &Entry) -> bool {
+    pub(crate) fn are_concurrent(&self, one: &CatalogEntry, other: &CatalogEntry) -> bool {
         let is_ordered = one.name.is_legacy
             || other.name.is_legacy
             || self.replaces(other, one)
@@ -327,17 +326,17 @@ impl Catalog {
     }
 
     /// Whether a later timeline has replaced the one that ends with this manifest, or an operator has retired it.
-    fn is_replaced(&self, end: &Entry) -> bool {
+    fn is_replaced(&self, end: &CatalogEntry) -> bool {
         self.is_retired(&end.name) || self.is_followed(end)
     }
 
     /// Whether a later timeline has replaced the one that ends with this manifest.
-    pub(crate) fn is_followed(&self, end: &Entry) -> bool {
+    pub(crate) fn is_followed(&self, end: &CatalogEntry) -> bool {
         self.entries.iter().any(|other| self.replaces(other, end))
     }
 
     /// Whether the manifest `other` comes after the timeline that ends with `end`.
-    fn replaces(&self, other: &Entry, end: &Entry) -> bool {
+    fn replaces(&self, other: &CatalogEntry, end: &CatalogEntry) -> bool {
         other.follows(&end.name) || legacy::replaces(&self.entries, other, end)
     }
 
@@ -347,21 +346,20 @@ impl Catalog {
         notes.filter(|(_, after)| *after == timeline.end.name.file).map(|(revision, _)| revision).max()
     }
 
-    fn is_retired(&self, name: &Name) -> bool {
+    fn is_retired(&self, name: &ManifestName) -> bool {
         self.markers.contains_key(&format!("{}{RETIRED}", name.file))
     }
 
     /// The broken manifests that may be the newest: no readable one follows them.
-    pub(crate) fn broken_heads(&self) -> impl Iterator<Item = &(Name, String)> {
+    pub(crate) fn broken_heads(&self) -> impl Iterator<Item = &(ManifestName, String)> {
         let is_head =
-            |name: &Name| !self.is_retired(name) && !self.entries.iter().any(|entry| entry.follows(name));
+            |name: &ManifestName| !self.is_retired(name) && !self.entries.iter().any(|entry| entry.follows(name));
         self.broken.iter().filter(move |(name, _)| is_head(name))
     }
 
-    /// An increment that continues a timeline although no manifest lists it, and its last entry. Its manifest is lost, or is about to
-    /// be written.
+    /// Returns the name and the last index of an increment that continues `timeline` although no manifest lists it. Its manifest is lost, or is about to be written.
     pub(crate) fn unlisted(&self, timeline: &Timeline) -> Option<(&str, u64)> {
-        // This check would hide the faults that skip a manifest.
+        // This check would mask the planted faults that skip a manifest.
         if is_planted(Fault::SkipsReplacedManifest) || is_planted(Fault::SkipsDamagedManifest) {
             return None;
         }
@@ -371,7 +369,7 @@ impl Catalog {
             let logs = self.entries.iter().map(|entry| &entry.manifest.log);
             logs.chain(self.tails.iter().map(|tail| &tail.log)).flatten().any(|part| part.name == name)
         };
-        // Timelines use the same indexes. A broken manifest lists increments within its range that were written before it.
+        // Different timelines reuse the same indexes. An increment may belong to another timeline's broken manifest if it lies in that manifest's range and was written before it.
         let is_of_other_timeline = |last: u64, written: i64| {
             self.broken.iter().any(|(name, _)| {
                 let published = self.markers.get(&name.file).or(self.written.get(&name.file));
@@ -410,8 +408,7 @@ impl Catalog {
             .collect()
     }
 
-    /// As [`Catalog::defects`], with the objects in which a drill, a verification or pruning has found damage since they were
-    /// written. A restore does not rely on that, and reads the objects itself.
+    /// Returns [`Catalog::defects`], plus the objects in which a drill, a verification or pruning has found damage since they were written. A restore does not rely on those findings, and reads the objects itself.
     pub fn known_defects(&self, timeline: &Timeline) -> BTreeMap<String, String> {
         self.listed(timeline)
             .filter_map(|object| self.known_defect(object).map(|why| (object.0.to_owned(), why)))
@@ -462,7 +459,7 @@ impl Catalog {
         self.entries.iter().map(|entry| entry.manifest.end_entry().0).chain(tails).max().unwrap_or(0)
     }
 
-    /// When a latest timeline was last written, by the bucket's clock. Older manifests may have later times, if that clock was wrong.
+    /// Estimates the bucket's current time: when a latest timeline was last written. Other manifests are ignored, since they may have later times if the bucket's clock was wrong.
     pub(crate) fn bucket_time(&self) -> i64 {
         self.timelines()
             .iter()

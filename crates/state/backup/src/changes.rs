@@ -1,4 +1,6 @@
-//! The changes that raise no revision. One of them may be the mistake that a restore is to take back, so a restore by revision names them.
+//! Lists the changes that raise no revision, such as those of users, leases and alarms.
+//!
+//! Because of them, one revision can have several states. Such a change may be the mistake that a restore is meant to undo, so a restore by revision reports each one with the `--index` of the state before it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,7 +8,7 @@ use std::sync::Arc;
 use api::etcdserverpb::InternalRaftRequest;
 use apply::{Alarms, Cluster, Shared};
 
-/// So many changes are listed: the first, and the last ones.
+/// The most changes that are listed. The list keeps the first change and the newest ones.
 const LISTED: usize = 20;
 
 /// The changes within one revision, the oldest first.
@@ -14,7 +16,7 @@ const LISTED: usize = 20;
 pub struct Changes {
     /// The index of the state before each change, and what has changed. Equal changes that follow each other are listed once.
     pub(crate) listed: Vec<(u64, String)>,
-    /// How many are left out after the first.
+    /// How many changes were omitted after the first one.
     omitted: u64,
 }
 
@@ -52,8 +54,9 @@ impl fmt::Display for Changes {
     }
 }
 
-/// Enough of a state to tell what one entry has changed, apart from keys.
+/// The parts of a state, other than keys, that are compared to find what one entry has changed.
 pub(crate) struct Summary {
+    /// Whether authentication is enabled, and the revision of users and roles.
     authentication: (bool, u64),
     leases: usize,
     compacted: i64,
@@ -94,6 +97,7 @@ impl Summary {
     }
 }
 
+/// Describes the change of users or roles that `request` has made.
 fn of_users(request: &InternalRaftRequest) -> String {
     macro_rules! describe {
         ($($field:ident.$name:ident: $text:literal,)*) => {

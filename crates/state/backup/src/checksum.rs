@@ -1,6 +1,6 @@
 //! Checks an object against its SHA-256 while it is read.
 //!
-//! On a processor without SHA instructions, that is half of the work of a restore. So a large object gets a thread for it.
+//! On a processor without SHA instructions, hashing is half of the work of a restore. A large object is therefore hashed on a separate thread.
 
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{Builder, JoinHandle};
@@ -11,26 +11,27 @@ use bytes::Bytes;
 
 use crate::error::Error;
 
-/// The size from which an object gets a thread.
-const WORTH_A_THREAD: u64 = 1 << 20;
+/// The size from which an object is hashed on a separate thread.
+const THREAD_THRESHOLD: u64 = 1 << 20;
 
-/// The most pieces that wait for it.
+/// The most pieces that are queued for the hashing thread.
 const QUEUED_PIECES: usize = 4;
 
 /// A SHA-256 that is being computed.
 pub(crate) enum Checksum {
-    Here(Box<Sums>),
-    Apart(SyncSender<Bytes>, JoinHandle<Sums>),
+    Inline(Box<HashState>),
+    OnThread(SyncSender<Bytes>, JoinHandle<HashState>),
 }
 
-/// A snapshot ends with the SHA-256 of the bytes before, which costs no second pass.
-pub(crate) struct Sums {
+/// The state of the hash. An etcd snapshot ends with a trailer, which is the SHA-256 of the body before it. The trailer is kept apart, so that one pass verifies it and also hashes the whole object.
+pub(crate) struct HashState {
     body: Digest,
+    /// The bytes of the body that have not arrived yet.
     left: u64,
     trailer: Vec<u8>,
 }
 
-impl Sums {
+impl HashState {
     fn add(&mut self, piece: &[u8]) {
         let (body, trailer) = piece.split_at(self.left.min(piece.len() as u64) as usize);
         self.body.update(body);
@@ -40,35 +41,35 @@ impl Sums {
 }
 
 impl Checksum {
-    /// For an object of `size` bytes.
+    /// Begins the checksum of an object of `size` bytes.
     pub(crate) fn new(size: u64, is_snapshot: bool) -> Result<Checksum, Error> {
         let left = if is_snapshot && bolt::digest::is_present(size) { size - LENGTH as u64 } else { size };
-        let mut sums = Sums { body: Digest::default(), left, trailer: Vec::new() };
-        // The rests of a background job depend on the time of its own thread.
-        if size < WORTH_A_THREAD || pace::is_background() {
-            return Ok(Checksum::Here(Box::new(sums)));
+        let mut state = HashState { body: Digest::default(), left, trailer: Vec::new() };
+        // A background job pauses in proportion to the work of its own thread, so it must hash on that thread.
+        if size < THREAD_THRESHOLD || pace::is_background() {
+            return Ok(Checksum::Inline(Box::new(state)));
         }
         let (pieces, queue) = sync_channel::<Bytes>(QUEUED_PIECES);
         let thread = Builder::new().name("checksum".to_owned()).spawn(move || {
-            queue.iter().for_each(|piece| sums.add(&piece));
-            sums
+            queue.iter().for_each(|piece| state.add(&piece));
+            state
         });
-        Ok(Checksum::Apart(pieces, thread.map_err(Error::local)?))
+        Ok(Checksum::OnThread(pieces, thread.map_err(Error::local)?))
     }
 
     pub(crate) fn add(&mut self, piece: &Bytes) {
         match self {
-            Checksum::Here(sums) => sums.add(piece),
+            Checksum::Inline(state) => state.add(piece),
             // This fails only after a panic, which `finish` passes on.
-            Checksum::Apart(pieces, _) => _ = pieces.send(piece.clone()),
+            Checksum::OnThread(pieces, _) => _ = pieces.send(piece.clone()),
         }
     }
 
-    /// The SHA-256 of all bytes. None if the one at the end of a snapshot is wrong.
+    /// Returns the SHA-256 of all bytes, or `None` if a snapshot's trailer does not match its body.
     pub(crate) fn finish(self) -> Option<[u8; LENGTH]> {
-        let Sums { mut body, trailer, .. } = match self {
-            Checksum::Here(sums) => *sums,
-            Checksum::Apart(pieces, thread) => {
+        let HashState { mut body, trailer, .. } = match self {
+            Checksum::Inline(state) => *state,
+            Checksum::OnThread(pieces, thread) => {
                 drop(pieces);
                 thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             }
@@ -88,7 +89,7 @@ mod tests {
 
     #[test]
     fn both_checksums_of_a_snapshot_are_computed_on_either_thread() {
-        for size in [512, WORTH_A_THREAD as usize] {
+        for size in [512, THREAD_THRESHOLD as usize] {
             let mut bytes = vec![7; size];
             bytes.extend(sha256(&bytes));
             let sum = |bytes: &[u8], is_snapshot| {

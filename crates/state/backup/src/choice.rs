@@ -1,5 +1,6 @@
-//! Chooses among the clusters that have backups at a URL, and tells what an operator may not expect about the result. Every command
-//! that reads a state begins here, and so does `unattended`.
+//! Chooses among the clusters that have backups at a URL, and lists the caveats of the selected state for the operator. Every command that reads a state begins here, and so does `--restore-if-empty` (`unattended`).
+//!
+//! A restore with other members gives a cluster a new ID, so one cluster can have backups under several IDs: see `relatives`.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use crate::error::Error;
 use crate::manifest::Id;
 use crate::objects::Objects;
 use crate::relatives::Relatives;
-use crate::seal::Keys;
+use crate::encryption::Keys;
 use crate::search::{HEARTBEAT, RestorePoint, Until, Wanted, settle};
 
 /// The folder or bucket of the backups, and their keys.
@@ -21,7 +22,7 @@ use crate::search::{HEARTBEAT, RestorePoint, Until, Wanted, settle};
 pub struct Store {
     /// The folder or bucket.
     pub root: Objects,
-    /// The keys.
+    /// The keys that decrypt the backups.
     pub keys: Keys,
     /// The cluster that the operator has named.
     pub cluster: Option<u64>,
@@ -29,18 +30,18 @@ pub struct Store {
     pub report: fn(&str),
 }
 
-/// The cluster that has a wanted state.
+/// The cluster whose backups have the requested state.
 pub struct Choice {
-    /// Its backups.
+    /// The backups of that cluster.
     pub archive: Archive,
-    /// The state.
+    /// The requested state.
     pub wanted: Wanted,
     pub(crate) relatives: Relatives,
     pub(crate) report: fn(&str),
 }
 
 impl Store {
-    /// The cluster that the operator has named, or all.
+    /// Returns the backups of the cluster that the operator has named, or of all clusters if none is named.
     ///
     /// # Errors
     /// The bucket cannot be listed.
@@ -50,7 +51,7 @@ impl Store {
         Ok(all)
     }
 
-    /// The one cluster, once it is clear which of its timelines has the wanted state.
+    /// Selects the cluster as [`Store::archive`] does, and then waits until it is clear which of its timelines has the requested state.
     ///
     /// # Errors
     /// As for [`Store::archive`].
@@ -66,7 +67,7 @@ impl Store {
         Ok(Choice { archive, wanted, relatives: self.relatives().await, report: self.report })
     }
 
-    /// The one cluster with the wanted state.
+    /// Returns the backups of the only cluster that has the requested state.
     ///
     /// # Errors
     /// The bucket failed, there are no backups, or the operator must choose.
@@ -79,7 +80,7 @@ impl Store {
         self.among(all, &relatives, wanted).await
     }
 
-    /// Several IDs count as one cluster if restores have given them to it in turn.
+    /// Selects one of the archives in `all`. Several IDs count as one cluster if successive restores have given them to it.
     pub(crate) async fn among(
         &self,
         mut all: Vec<Archive>,
@@ -120,10 +121,10 @@ impl Store {
             .ok_or_else(|| Error::Ambiguous(format!("{why}{choices}")))
     }
 
-    /// The ID under which the running cluster `own` has the wanted state: an earlier one, if only that has it.
+    /// Returns the cluster ID whose backups have the requested state. That is `own`, the ID of the running cluster, unless only an earlier ID has the state.
     ///
     /// # Errors
-    /// Only these other IDs have it, and `own` is not known to have replaced them.
+    /// Lists the other IDs that have the state, if `own` is not known to have replaced them.
     pub async fn id_with(&self, own: u64, wanted: Wanted) -> Result<u64, Vec<u64>> {
         let having = self.relatives().await.having(own, wanted);
         if having.is_empty() || having.contains(&own) {
@@ -135,7 +136,7 @@ impl Store {
             .ok_or_else(|| Vec::from_iter(having))
     }
 
-    /// Backups of other clusters that cannot be read are reported, but prevent no restore by an operator.
+    /// Reads the timelines of all clusters at the URL. Unreadable backups are reported and skipped, so that they do not prevent an operator's restore.
     async fn relatives(&self) -> Relatives {
         let report = |error: &Error| {
             (self.report)(&format!(
@@ -150,7 +151,7 @@ impl Store {
         Relatives::of(&all)
     }
 
-    /// The relatives, once the original of a cluster that was just restored has had the time to write again.
+    /// Reads the timelines of all clusters at the URL. If `cluster` was just restored, this first waits until its source cluster would have written again if it were running.
     async fn settled(&self, cluster: u64) -> Relatives {
         let all = self.relatives().await;
         let Some(successor) = all.successor(cluster) else { return all };
@@ -165,45 +166,45 @@ impl Store {
 }
 
 impl Choice {
-    /// The ID that the cluster has now. It differs from that of the backups after a restore with other members.
+    /// The ID that the cluster has now. After a restore with other members, it differs from the ID of the selected backups.
     pub fn present_id(&self) -> u64 {
         self.relatives.successor(self.archive.cluster).unwrap_or(self.archive.cluster)
     }
 
     /// What the operator may not expect about the state that was found.
-    pub fn doubts(&self, found: &RestorePoint) -> Vec<Doubt> {
+    pub fn caveats(&self, found: &RestorePoint) -> Vec<Caveat> {
         let cluster = self.archive.cluster;
-        let mut doubts: Vec<Doubt> = found.avoided.iter().cloned().map(Doubt::Avoided).collect();
+        let mut caveats: Vec<Caveat> = found.avoided.iter().cloned().map(Caveat::Avoided).collect();
         if !found.is_latest_timeline {
-            let kind = if found.is_retired_timeline { Doubt::Retired } else { Doubt::Earlier };
-            doubts.push(kind(cluster, found.timeline));
+            let kind = if found.is_retired_timeline { Caveat::Retired } else { Caveat::Earlier };
+            caveats.push(kind(cluster, found.timeline));
         }
-        let rivals = found.retired_rivals.iter().filter(|_| self.wanted.timeline.is_none());
-        doubts.extend(rivals.map(|(timeline, end)| Doubt::RetiredRival(*timeline, *end)));
-        // Machines that were started without their data have backed up an empty cluster.
+        let competitors = found.retired_competitors.iter().filter(|_| self.wanted.timeline.is_none());
+        caveats.extend(competitors.map(|(timeline, end)| Caveat::RetiredCompetitor(*timeline, *end)));
+        // The newest timeline may be of machines that were started without their data, and have backed up an empty cluster. So an older timeline with data is mentioned.
         let other = self
             .relatives
             .alternative(cluster, found.timeline)
             .filter(|_| self.wanted == Until::Newest.into());
-        doubts.extend(other.map(|other| match other.cluster == cluster {
-            true => Doubt::OtherTimeline(other.timeline, other.end),
-            false => Doubt::OtherId(other.cluster, other.timeline, other.end),
+        caveats.extend(other.map(|other| match other.cluster == cluster {
+            true => Caveat::OtherTimeline(other.timeline, other.end),
+            false => Caveat::OtherId(other.cluster, other.timeline, other.end),
         }));
         let full = &found.route.full;
         if self.archive.keys.encrypts() && full.stored.as_ref().is_some_and(|stored| stored.key.is_none()) {
-            doubts.push(Doubt::Unencrypted(full.name.clone()));
+            caveats.push(Caveat::Unencrypted(full.name.clone()));
         }
         let revision = found.moment.revision;
         if !found.changes.listed.is_empty() {
-            doubts.push(Doubt::Changed(revision, found.changes.clone()));
+            caveats.push(Caveat::Changed(revision, found.changes.clone()));
         }
-        doubts.extend(found.hidden_by.clone().map(|cause| Doubt::Hidden(revision, cause)));
-        doubts
+        caveats.extend(found.hidden_by.clone().map(|cause| Caveat::Hidden(revision, cause)));
+        caveats
     }
 
-    /// Reports the doubts about a state. Returns it with the highest revision and term of all clusters.
-    pub fn note(&self, found: RestorePoint) -> RestorePoint {
-        self.doubts(&found).iter().for_each(|doubt| (self.report)(&doubt.to_string()));
+    /// Reports the caveats of `found`. Returns `found` with the highest revision and term of all clusters at the URL.
+    pub fn report_caveats(&self, found: RestorePoint) -> RestorePoint {
+        self.caveats(&found).iter().for_each(|caveat| (self.report)(&caveat.to_string()));
         RestorePoint {
             highest_revision: found.highest_revision.max(self.relatives.highest_revision),
             highest_term: found.highest_term.max(self.relatives.highest_term),
@@ -214,75 +215,75 @@ impl Choice {
 
 /// Why a state may not be the one that the operator expects.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Doubt {
-    /// The route avoids this damage.
+pub enum Caveat {
+    /// The route avoids a damaged object, which the text describes.
     Avoided(String),
-    /// A later timeline of this cluster has replaced the state's.
+    /// A later timeline has replaced the selected one. Has the cluster ID and the selected timeline.
     Earlier(u64, Id),
-    /// An operator has retired the state's timeline.
+    /// An operator has retired the selected timeline. Has the cluster ID and that timeline.
     Retired(u64, Id),
-    /// A retired timeline was written at the same time, up to this state.
-    RetiredRival(Id, Moment),
-    /// An earlier timeline has data too, up to this state.
+    /// A competing timeline, now retired, was written at the same time. Has its ID and its last state.
+    RetiredCompetitor(Id, Moment),
+    /// An earlier timeline has data too. Has its ID and its last state.
     OtherTimeline(Id, Moment),
-    /// The same under another ID of the cluster.
+    /// A timeline under another ID of the cluster has data too. Has that cluster ID, the timeline and its last state.
     OtherId(u64, Id, Moment),
-    /// A key was given, and this full backup needs none.
+    /// A key was given, but the named full backup is not encrypted.
     Unencrypted(String),
-    /// The revision has earlier states, before these changes.
+    /// The revision has earlier states, from before the listed changes.
     Changed(i64, Changes),
-    /// This gap or damage may hide a later state of the revision.
+    /// A gap or a damaged object, which the text describes, may hide a later state of the revision.
     Hidden(i64, String),
 }
 
-impl fmt::Display for Doubt {
+impl fmt::Display for Caveat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Doubt::Avoided(damage) => {
+            Caveat::Avoided(damage) => {
                 write!(f, "{damage}; using other backup files instead, which give the same state")
             }
-            Doubt::Earlier(cluster, id) => {
+            Caveat::Earlier(cluster, id) => {
                 write!(
                     f,
                     "the selected state is from the earlier timeline {id} of cluster {cluster:x}, not from \
                      its latest timeline"
                 )
             }
-            Doubt::Retired(cluster, id) => {
+            Caveat::Retired(cluster, id) => {
                 write!(f, "the selected state is from the retired timeline {id} of cluster {cluster:x}")
             }
-            Doubt::RetiredRival(id, end) => write!(
+            Caveat::RetiredCompetitor(id, end) => write!(
                 f,
                 "the backups also have a retired timeline of another cluster with the same ID, which ends \
                  with {}; --timeline {id} selects that state instead",
                 described(*end)
             ),
-            Doubt::OtherTimeline(id, end) => write!(
+            Caveat::OtherTimeline(id, end) => write!(
                 f,
                 "the backups also have an earlier timeline of this cluster, which ends with {}; --timeline \
                  {id} selects that state instead",
                 described(*end)
             ),
-            Doubt::OtherId(cluster, id, end) => write!(
+            Caveat::OtherId(cluster, id, end) => write!(
                 f,
                 "a restore has changed this cluster's ID, and the backups under the other ID end with {}; \
                  --cluster {cluster:x} --timeline {id} selects that state instead",
                 described(*end)
             ),
-            Doubt::Unencrypted(name) => {
+            Caveat::Unencrypted(name) => {
                 write!(
                     f,
                     "backup file {name} is not encrypted, so the encryption key cannot prove that the file \
                      is authentic"
                 )
             }
-            Doubt::Changed(revision, changes) => write!(
+            Caveat::Changed(revision, changes) => write!(
                 f,
                 "revision {revision} has several states, because changes that write no key do not raise the \
                  revision. Using the last state. For an earlier state, keep --at {revision} and add \
                  --index:{changes}"
             ),
-            Doubt::Hidden(revision, cause) => write!(
+            Caveat::Hidden(revision, cause) => write!(
                 f,
                 "warning: revision {revision} may have had a later state with the same keys, which is not \
                  restored because {cause}. Check the restored users, roles and leases, and repeat any \

@@ -8,39 +8,41 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use crate::error::Error;
 use crate::manifest::{Stored, hex};
-use crate::seal::{Key, Keys, Opener, Sealer};
+use crate::encryption::{Key, Keys, Decryptor, Encryptor};
 
 /// The uncompressed bytes of a frame.
 const FRAME: usize = 1 << 20;
 
-/// The fastest of the usual levels, since a backup runs beside clients.
+/// The zstd level. It is the fastest of the usual ones, since a backup shares the CPU with clients' requests.
 const LEVEL: i32 = 1;
 
 /// The start of a skippable frame with four bytes of content.
 const LENGTH_FRAME: [u8; 8] = [0x50, 0x2a, 0x4d, 0x18, 4, 0, 0, 0];
+/// The size of the skippable frame: its start, and the length of the next frame.
 const HEAD: usize = LENGTH_FRAME.len() + 4;
 
 /// Converts an object to its stored form, piece by piece.
 pub(crate) struct Encoder {
     /// The bytes of the next frame; none without compression.
     frame: Option<BytesMut>,
-    /// The encryption, and the hash of its output.
-    sealer: Option<(Sealer, Digest)>,
+    /// The encryptor and the hash of its output; none without encryption.
+    encryptor: Option<(Encryptor, Digest)>,
+    /// The encoded bytes that [`Encoder::take`] has not returned yet.
     ready: BytesMut,
     stored: Stored,
 }
 
 impl Encoder {
     pub(crate) fn new(key: Option<&Key>, zstd: bool) -> Result<Encoder, Error> {
-        let sealer = key.map(Key::sealer).transpose()?.map(|sealer| (sealer, Digest::default()));
+        let encryptor = key.map(Key::encryptor).transpose()?.map(|encryptor| (encryptor, Digest::default()));
         let stored = Stored { size: 0, key: key.map(Key::id), zstd, sha256: None };
-        Ok(Encoder { frame: zstd.then(BytesMut::new), sealer, ready: BytesMut::new(), stored })
+        Ok(Encoder { frame: zstd.then(BytesMut::new), encryptor, ready: BytesMut::new(), stored })
     }
 
     /// An upper bound of the stored size of `size` bytes. It is exact without compression.
     pub(crate) fn bound(&self, size: u64) -> u64 {
         let size = if self.frame.is_some() { size + size / 8 + 1_024 } else { size };
-        if self.sealer.is_some() { Key::sealed_size(size) } else { size }
+        if self.encryptor.is_some() { Key::encrypted_size(size) } else { size }
     }
 
     pub(crate) fn add(&mut self, bytes: &[u8]) -> Result<(), Error> {
@@ -53,7 +55,7 @@ impl Encoder {
         Ok(())
     }
 
-    /// Removes the next `size` stored bytes, if there are so many.
+    /// Removes and returns the next `size` encoded bytes, or `None` if fewer are ready.
     pub(crate) fn take(&mut self, size: usize) -> Option<Bytes> {
         (self.ready.len() >= size).then(|| {
             self.stored.size += size as u64;
@@ -66,8 +68,8 @@ impl Encoder {
         if let Some(rest) = self.frame.take().filter(|rest| !rest.is_empty()) {
             self.seal(&compress(&rest)?)?;
         }
-        if let Some((sealer, mut hash)) = self.sealer {
-            let sealed = sealer.end()?;
+        if let Some((encryptor, mut hash)) = self.encryptor {
+            let sealed = encryptor.end()?;
             hash.update(&sealed);
             self.stored.sha256 = Some(hex(&hash.finish()));
             self.ready.extend_from_slice(&sealed);
@@ -76,11 +78,12 @@ impl Encoder {
         Ok((self.ready.freeze(), self.stored))
     }
 
+    /// Appends `bytes` to the output, encrypted if there is a key.
     fn seal(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        match &mut self.sealer {
-            Some((sealer, hash)) => {
-                sealer.add(bytes)?;
-                let sealed = sealer.take();
+        match &mut self.encryptor {
+            Some((encryptor, hash)) => {
+                encryptor.add(bytes)?;
+                let sealed = encryptor.take();
                 hash.update(&sealed);
                 self.ready.extend_from_slice(&sealed);
             }
@@ -113,10 +116,11 @@ fn decompress(frame: &[u8]) -> Result<Vec<u8>, String> {
 
 /// Converts a stored object back, piece by piece.
 pub(crate) struct Decoder {
-    opener: Opener,
+    decryptor: Decryptor,
     frames: Frames,
 }
 
+/// Splits the decrypted bytes into zstd frames, and decompresses them.
 struct Frames {
     name: String,
     /// The incomplete frame; none if the object is not compressed.
@@ -128,19 +132,19 @@ pub(crate) trait Sink: FnMut(Bytes) -> Result<(), Error> {}
 impl<F: FnMut(Bytes) -> Result<(), Error>> Sink for F {}
 
 impl Decoder {
-    /// `stored` is absent for older objects: see `legacy`.
+    /// Begins to decode the object `name`. `stored` is absent for the objects of the first release: see `legacy`.
     pub(crate) fn new(name: &str, stored: Option<&Stored>, keys: &Keys) -> Result<Decoder, Error> {
-        let opener = keys.opener(name, stored.and_then(|stored| stored.key.as_deref()))?;
+        let decryptor = keys.decryptor(name, stored.and_then(|stored| stored.key.as_deref()))?;
         let waiting = stored.is_some_and(|stored| stored.zstd).then(BytesMut::new);
-        Ok(Decoder { opener, frames: Frames { name: name.to_owned(), waiting } })
+        Ok(Decoder { decryptor, frames: Frames { name: name.to_owned(), waiting } })
     }
 
     pub(crate) fn add(&mut self, bytes: Bytes, sink: &mut impl Sink) -> Result<(), Error> {
-        self.frames.add(self.opener.add(bytes)?, sink)
+        self.frames.add(self.decryptor.add(bytes)?, sink)
     }
 
     pub(crate) fn end(mut self, sink: &mut impl Sink) -> Result<(), Error> {
-        self.frames.add(self.opener.end()?, sink)?;
+        self.frames.add(self.decryptor.end()?, sink)?;
         match self.frames.waiting.is_none_or(|rest| rest.is_empty()) {
             true => Ok(()),
             false => Err(Error::damaged(&self.frames.name, "the file is truncated inside a zstd frame")),

@@ -1,4 +1,4 @@
-//! What a member shares with its writer: the status, and requests.
+//! The interface between a member and its backup writer: the member reads the status, requests backups, and stops the writer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,22 +11,21 @@ use tokio::time::Instant;
 
 use crate::gaps::Gap;
 use crate::manifest::{Full, Id, Manifest};
-use crate::original::Original;
+use crate::source_cluster::SourceCluster;
 
-/// A round that takes longer without progress is reported. Calls to a file system have no timeout, so it may never fail.
-/// Rounds begin every 20 seconds, so a location that hangs is reported within a minute.
+/// A round that makes no progress for this long is reported. Calls to a file system have no timeout, so such a round may never return an error. Rounds begin every 20 seconds, so a location that hangs is reported within a minute.
 const STALLED: Duration = Duration::from_secs(38);
 
 /// The state of the backups, as far as this member has checked it. Empty unless it leads.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// The timeline that it writes.
+    /// The timeline that this member writes.
     pub timeline: Option<Id>,
-    /// The newest moment that can be restored with the member's keys.
+    /// The newest state that can be restored with the member's keys.
     pub newest: Option<Moment>,
-    /// From this moment to `newest`, every state can be restored, as far as the last listing showed.
+    /// The oldest state from which every state up to `newest` can be restored, as far as the last listing showed.
     pub oldest: Option<Moment>,
-    /// When the last full backup was made, or was due and would have been the same, in seconds since 1970; and its bytes.
+    /// The time of the last full backup in seconds since 1970, and its size in bytes. The time also advances when a scheduled backup is skipped because nothing has changed.
     pub full: Option<(i64, u64)>,
     /// The failed attempts since the last success.
     pub failures: u64,
@@ -42,16 +41,16 @@ pub struct Status {
     pub unregistered: Vec<u64>,
     /// When a restore drill last succeeded.
     pub drilled: Option<i64>,
-    /// The failed drills since then.
+    /// The number of failed drills since the last successful one.
     pub drill_failures: u64,
-    /// The cause of the last one.
+    /// The cause of the last failed drill.
     pub drill_error: Option<String>,
-    /// Why the retention has not deleted what it does not keep.
+    /// Why expired backups could not be deleted.
     pub retention_error: Option<String>,
 }
 
 impl Status {
-    /// Everything that keeps a plain restore from working, puts it in doubt, or lets the bucket grow.
+    /// The problems to report: all that makes a restore without flags fail or uncertain, and all that lets the bucket grow.
     pub fn problems(&self) -> impl Iterator<Item = (Kind, String)> {
         let error = self.error.iter().map(|error| (Kind::BackupFails, error.clone()));
         let conflicts = self.conflicts.iter().map(|other| (Kind::BackupConflict, conflict_text(*other)));
@@ -66,7 +65,7 @@ impl Status {
         error.chain(conflicts).chain(drill).chain(retention)
     }
 
-    /// The same as one text.
+    /// All of [`Status::problems`] as one text; none if there are no problems.
     pub fn problem(&self) -> Option<String> {
         let problems: Vec<String> = self.problems().map(|(_, text)| text).collect();
         (!problems.is_empty()).then(|| problems.join("; "))
@@ -88,23 +87,23 @@ pub(crate) type Reply<T> = oneshot::Sender<Result<T, String>>;
 #[derive(Debug, Default)]
 pub(crate) struct State {
     pub(crate) status: Status,
-    /// The manifest behind `status.newest`.
+    /// The published manifest that ends with `status.newest`.
     pub(crate) published: Option<Arc<Manifest>>,
-    /// An entry before the state of the full backup that is being written.
+    /// While a full backup is being written: the index of an entry before its state. The log after that entry is needed.
     pub(crate) full_after: Option<u64>,
     /// When the running round began, or last published a manifest.
     pub(crate) progressed_at: Option<Instant>,
     /// An object in which a drill has found damage.
     pub(crate) damaged: Option<String>,
-    /// See [`Control::originals`].
-    pub(crate) originals: Vec<Original>,
-    /// Why the writer has ended, if not by request.
+    /// See [`Control::source_clusters`].
+    pub(crate) source_clusters: Vec<SourceCluster>,
+    /// The error with which the writer has exited, if it has.
     fault: Option<String>,
     /// Callers that wait for an increment.
     pub(crate) flushes: Vec<Reply<()>>,
     /// Callers that wait for a full backup.
     pub(crate) fulls: Vec<Reply<Full>>,
-    /// Whether one of these callers lets the backups begin anew at a location that is away.
+    /// Whether a caller in `fulls` has passed `--start-over`, which lets the backups begin again at a location that is away.
     pub(crate) may_start_over: bool,
 }
 
@@ -114,7 +113,7 @@ pub struct Control {
     pub(crate) state: Mutex<State>,
     pub(crate) wake: Notify,
     is_winding_down: watch::Sender<bool>,
-    /// The time for the last writes, once the member acknowledges no more.
+    /// The time limit for saving the last writes. It is set once the member acknowledges no more writes.
     finish_within: watch::Sender<Option<Duration>>,
 }
 
@@ -134,12 +133,11 @@ impl Control {
     }
 
     /// The running clusters from which this one was restored. Only a leader knows them.
-    pub fn originals(&self) -> Vec<Original> {
-        self.state.lock().originals.clone()
+    pub fn source_clusters(&self) -> Vec<SourceCluster> {
+        self.state.lock().source_clusters.clone()
     }
 
-    /// The entry after which the writer needs the log. While a large backup is uploaded, clients may write more
-    /// than the log keeps for a writer that fails.
+    /// The index after which the writer needs the log; none while increments are failing. During the upload of a large backup, clients may write more than the WAL retains for a failing writer, so a healthy writer pins the log.
     pub fn log_needed_after(&self) -> Option<u64> {
         let state = self.state.lock();
         let published = state.published.as_ref().filter(|_| state.status.failures == 0);
@@ -154,7 +152,7 @@ impl Control {
         self.request(|state| &mut state.fulls).await
     }
 
-    /// As [`Control::back_up`], also if the location is away, or is that of the cluster of which this one is a copy.
+    /// Writes a full backup now, even if the location is away, or belongs to the source cluster of this copy.
     ///
     /// # Errors
     /// The member does not lead, or the backup failed.
@@ -190,18 +188,18 @@ impl Control {
         }
     }
 
-    /// Makes [`crate::run`] drop its work, so that it publishes nothing beside a successor.
+    /// Makes [`crate::run`] cancel its work, so that it publishes nothing while the next leader does.
     pub fn wind_down(&self) {
         self.is_winding_down.send_replace(true);
     }
 
-    /// Makes it also save all that the member has applied, and return after `limit` at the latest.
+    /// Cancels the work of [`crate::run`], makes it save all that the member has applied, and makes it return after `limit` at the latest.
     pub fn finish(&self, limit: Duration) {
         self.wind_down();
         self.finish_within.send_replace(Some(limit));
     }
 
-    /// Reports that the writer has ended by a fault, so that the status no longer shows its last success.
+    /// Records that the writer has exited with an error, so that the status no longer shows its last success.
     pub fn fail(&self, why: &str) {
         let status = Status { failures: 1, error: Some(why.to_owned()), ..Status::default() };
         *self.state.lock() = State { status, fault: Some(why.to_owned()), ..State::default() };
@@ -230,7 +228,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_writer_that_has_ended_gives_its_cause_to_every_caller() {
+    async fn a_failed_writer_returns_its_error_to_every_caller() {
         let control = Control::default();
         control.fail("a panic");
         assert_eq!(control.back_up().await, Err("a panic".to_owned()));

@@ -14,9 +14,10 @@ use crate::schedule::Schedule;
 use crate::source::Source;
 use crate::timeline::Route;
 
-/// The longest wait for the first drill of a timeline, and for another one after one has failed or was skipped.
+/// The longest wait for the first drill of a timeline, and for the next drill after a failed or skipped one.
 const SOON: Duration = Duration::from_secs(600);
 
+/// Runs drills by `schedule` while this member leads. Never returns.
 pub(crate) async fn run(
     source: &impl Source,
     archive: &Archive,
@@ -25,7 +26,7 @@ pub(crate) async fn run(
     attempts: &Attempts<'_, impl Source>,
 ) {
     let Some(schedule) = schedule else { return std::future::pending().await };
-    // When this leader first had a backup, or last tried: by both clocks.
+    // When this leader first had a backup, or last attempted a drill, by the monotonic clock and by the wall clock.
     let mut waiting_since = None;
     let mut was_skipped = false;
     loop {
@@ -61,11 +62,11 @@ pub(crate) async fn run(
                 let status = &mut state.status;
                 (status.drilled, status.drill_failures, status.drill_error) = (Some(source.time()), 0, None);
             }
-            // The member reports the reason.
+            // The member itself reports why it has skipped the drill.
             Err(Error::Skipped(_)) => {}
-            // The writer reports that. It says nothing about the backups.
+            // The writer reports a location that is away, which is no evidence of damaged backups.
             Err(Error::Away(_)) => {}
-            // It was pruned meanwhile. The next drill starts at once, with the new full backup.
+            // The backup was pruned during the drill. The next drill starts at once, with the new full backup.
             Err(error) if error.is_missing() && current.full.name != manifest.full.name => continue,
             Err(error) => {
                 tracing::error!(%error, "the restore drill failed");

@@ -7,33 +7,33 @@ use std::fmt;
 pub enum Error {
     /// The URL or another setting is wrong.
     Settings(String),
-    /// The store did not do what it was asked.
+    /// A request to the bucket or the directory has failed.
     Store {
-        /// What was to be done, as `read`.
+        /// The operation that has failed, such as `read`.
         what: &'static str,
         /// The name of the object or folder.
         name: String,
         /// The cause.
         cause: object_store::Error,
     },
-    /// An object is not what its manifest says.
+    /// An object does not match its manifest.
     Damaged {
-        /// Its name.
+        /// The name of the object.
         name: String,
         /// What is wrong.
         why: String,
     },
     /// An object is encrypted, and none of the given keys decrypts it.
     Key(String),
-    /// The location is not the one that the cluster has recorded, so it is neither written nor believed.
+    /// The location is not the one that the cluster has recorded, so it is not written, and its contents are not trusted.
     Away(String),
     /// Several timelines of the cluster match the request. The message lists them.
     Ambiguous(String),
-    /// There is no backup of the wanted moment.
+    /// No backup has the requested state.
     NotCovered(String),
     /// The cluster or this machine failed.
     Local(String),
-    /// A job was not run, because it does not fit into the memory or on the disk. This says nothing about the backups.
+    /// A job was not run, because it does not fit into the memory or on the disk. The backups may be intact.
     Skipped(String),
 }
 
@@ -60,7 +60,7 @@ impl Error {
         }
     }
 
-    /// The object that the bucket has moved to an archive, from which it must be restored before it can be read.
+    /// The name of the object, if the bucket has moved it to an archival storage class, from which it must be restored before it can be read.
     pub(crate) fn archived(&self) -> Option<&str> {
         // The error codes of S3 and Azure. `object_store` has them only in its messages.
         const CODES: [&str; 3] = ["InvalidObjectState", "BlobArchived", "BlobBeingRehydrated"];

@@ -2,7 +2,7 @@
 //!
 //! Whether an entry changes a key, and which revision it gets, can depend on other keys: on those that it compares, deletes or
 //! updates in part, and on those with a lease. It depends on the *value* of another key only if a transaction compares that value.
-//! So the increments are read twice. The replay runs in memory, on a state without history that has only these keys and values.
+//! So the increments are read twice: a scan collects the keys that entries depend on, and then they are replayed. The replay runs in memory, on a state without history that has only these keys and values.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::pin::pin;
@@ -24,16 +24,16 @@ use crate::archive::Archive;
 use crate::changes::Changes;
 use crate::error::Error;
 use crate::planted::{Fault, is_planted};
-use crate::replay::{Base, Progress, Replay, read_pairs};
-use crate::room::Room;
+use crate::replay::{LoadedFull, Progress, Replay, read_pairs};
+use crate::budget::Budget;
 use crate::search::{Reached, RestorePoint, Search, Until, Wanted, find};
 use crate::timeline::Route;
 
-/// With more inspected ranges, keeping all keys takes less time than comparing each with all ranges.
+/// The most key ranges in `Needed::inspected`. With more, keeping all keys is faster than comparing each key with all ranges.
 const MAX_RANGES: usize = 64;
 
-/// Tells whether the values of a key are wanted.
-pub type Keeps<'a> = &'a dyn Fn(&[u8]) -> bool;
+/// Returns whether the caller needs the values of a key.
+pub type KeyFilter<'a> = &'a dyn Fn(&[u8]) -> bool;
 
 /// Returns the keys of a range in the wanted state, in order.
 ///
@@ -52,12 +52,12 @@ pub async fn get(
 /// Returns what a restore would report about the wanted state. For a revision, that needs a replay.
 ///
 /// # Errors
-/// Those of [`get`].
+/// The same as for [`get`].
 pub async fn preview(archive: &Archive, wanted: Wanted) -> Result<RestorePoint, Error> {
     if !matches!(wanted.until, Until::Revision(_) | Until::Within { .. }) {
         return find(archive, wanted).await;
     }
-    // No key is empty.
+    // The empty key never exists, so this replay keeps no value for the caller.
     Ok(read_by_any_route(archive, wanted, &KeyRange::Key(Bytes::new())).await?.0)
 }
 
@@ -76,15 +76,15 @@ async fn read_by_any_route(
     }
 }
 
-/// Opens the full backup of a route in memory. Of the `wanted` keys it has the values, and so will the entries that `Needed` reduces.
+/// Opens the full backup of a route in memory, with only the keys that the replay needs. Each entry must pass through [`Needed::reduce`] before it is applied. The `wanted` keys keep their values.
 pub(crate) async fn in_memory<'a>(
     archive: &Archive,
     route: &Route,
-    wanted: Keeps<'a>,
+    wanted: KeyFilter<'a>,
     progress: Progress<'_>,
 ) -> Result<(Replay<'static>, Needed<'a>), Error> {
     let mut needed = Needed { wanted, compared: KeySet::default(), inspected: KeySet::default() };
-    let mut increments = pin!(archive.read_increments(&route.log, Room::Unlimited.buffer_bytes() as u64));
+    let mut increments = pin!(archive.read_increments(&route.log, Budget::Unlimited.buffer_bytes() as u64));
     let (mut done, total) = (0, route.log.iter().map(|part| part.size).sum());
     for part in &route.log {
         progress("scanning", done, total);
@@ -92,15 +92,15 @@ pub(crate) async fn in_memory<'a>(
         let Some(increment) = increments.try_next().await? else { break };
         increment.entries.iter().filter_map(request_of).for_each(|request| needed.add(&request));
     }
-    let backend = Backend::open(Storage::memory(), Room::Unlimited.options()).map_err(Error::local)?;
+    let backend = Backend::open(Storage::memory(), Budget::Unlimited.options()).map_err(Error::local)?;
     let mut state = backend.begin_receiving(backend::Target::memory()).map_err(Error::local)?;
     let mut rows = Rows { needed: &needed, current: HashMap::new(), last: Row::default() };
-    read_pairs(archive, &route.full, Room::Unlimited, progress, |bucket, key, value| {
+    read_pairs(archive, &route.full, Budget::Unlimited, progress, |bucket, key, value| {
         if bucket == REVISIONS { rows.add(key, value) } else { state.put(bucket, key, value) }
     })
     .await?;
     rows.write(&mut state).map_err(|error| Error::damaged(&route.full.name, error))?;
-    Ok((Base::new(&route.full, backend, state)?.open(Room::Unlimited)?, needed))
+    Ok((LoadedFull::new(&route.full, backend, state)?.open(Budget::Unlimited)?, needed))
 }
 
 async fn read(archive: &Archive, route: &Route, range: &KeyRange) -> Result<(Reached, Vec<KeyValue>), Error> {
@@ -134,7 +134,7 @@ impl KeySet {
         self.keys.contains(key) || self.ranges.iter().any(|range| range.contains(key))
     }
 
-    /// Copies its arguments, which would keep their increment in memory.
+    /// Adds a key or a range. The bytes are copied, since a reference to them would keep their whole increment in memory.
     fn add(&mut self, key: &[u8], range_end: &[u8]) {
         if range_end.is_empty() {
             self.keys.insert(key.to_vec());
@@ -147,13 +147,13 @@ impl KeySet {
     }
 }
 
-/// The keys that matter, beside those with a lease.
+/// The keys that a replay needs, in addition to those with a lease.
 pub(crate) struct Needed<'a> {
-    /// With their values, for the caller.
-    wanted: Keeps<'a>,
-    /// With their values, for transactions.
+    /// The keys whose values the caller reads.
+    wanted: KeyFilter<'a>,
+    /// The keys whose values a transaction compares.
     compared: KeySet,
-    /// By their existence and their revisions.
+    /// The keys of which only the existence and the revisions affect an entry.
     inspected: KeySet,
 }
 
@@ -195,7 +195,7 @@ impl Needed<'_> {
         }
     }
 
-    /// Empties the values of other keys in an entry.
+    /// Returns `entry` with empty values for the keys whose values are not needed.
     pub(crate) fn reduce(&self, entry: Entry) -> Entry {
         let Some(mut request) =
             request_of(&entry).filter(|request| request.put.is_some() || request.txn.is_some())
@@ -227,11 +227,11 @@ impl Needed<'_> {
 /// A row's name, which is its revision, and its record.
 type Row = (Vec<u8>, Vec<u8>);
 
-/// The current row of each key that matters.
+/// Collects the current row of each needed key from a full backup.
 struct Rows<'a> {
     needed: &'a Needed<'a>,
     current: HashMap<Vec<u8>, Row>,
-    /// The newest row determines the revision, even if it is a deletion.
+    /// The newest row. It is always kept, even if it is a deletion, because it determines the store's revision.
     last: Row,
 }
 

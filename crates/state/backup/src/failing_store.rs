@@ -1,4 +1,4 @@
-//! A store in memory for tests, to which things happen before it does what was asked, or after it.
+//! An object store in memory for tests. It can delay or lose requests and responses, refuse writes, and simulate a network share that is unmounted.
 
 use std::fmt;
 use std::ops::Range;
@@ -21,21 +21,21 @@ use parking_lot::Mutex;
 
 use crate::{Objects, Place};
 
-/// Called for each request, and for each answer: it may wait, and decides whether that is lost.
-type Trouble = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
+/// A hook that is called for each request and each response. It may wait, and returns true if the message is lost.
+type LossHook = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
-/// The store.
+/// One client of the simulated store, with its own faults.
 pub struct FailingStore {
     share: Arc<Share>,
-    is_lost: Trouble,
+    is_lost: LossHook,
     /// Whether this client may not delete.
     pub refuses_deletes: AtomicBool,
-    /// The bytes of all objects from which on this client cannot write; 0 for no limit.
+    /// The total size of all objects above which this client's writes fail; 0 for no limit.
     pub capacity: AtomicU64,
     /// How much longer than other requests a listing lasts for this client, on tokio's clock.
     #[cfg(test)]
     pub(crate) listing_delay: Mutex<std::time::Duration>,
-    /// What this client has asked for.
+    /// The counts of this client's requests.
     pub usage: Arc<Mutex<Usage>>,
 }
 
@@ -56,13 +56,13 @@ pub enum Mounted {
 /// The objects that all clients of a store see.
 #[derive(Default)]
 struct Share {
-    /// Tells the URLs of two stores apart.
+    /// The name that distinguishes this store's URL from those of other stores.
     name: Mutex<String>,
     mounted: Mutex<Mounted>,
-    /// How often another file system has taken the share's place.
+    /// How often another file system has replaced the share.
     replacements: AtomicU64,
     objects: Mutex<InMemory>,
-    /// What was written while the share was away.
+    /// The objects that were written to the mount point while the share was unmounted.
     strays: InMemory,
 }
 
@@ -91,21 +91,21 @@ impl Share {
     }
 }
 
-/// What a bucket charges for.
+/// The quantities that a bucket's provider charges for.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
-    /// A listing needs one for each thousand names.
+    /// All requests. A listing counts as one request per thousand names.
     pub requests: usize,
-    /// The uploads among them.
+    /// The requests that were uploads.
     pub writes: usize,
-    /// Their bytes.
+    /// The bytes of all uploads.
     pub bytes: usize,
     /// The names that were listed.
     pub names: usize,
 }
 
 impl FailingStore {
-    /// An empty store. `is_lost` is called for each request, and for each answer.
+    /// Creates an empty store. `is_lost` is called for each request and each response, and returns true to lose it.
     pub fn new<Waits>(is_lost: impl Fn() -> Waits + Send + Sync + 'static) -> FailingStore
     where
         Waits: Future<Output = bool> + Send + 'static,
@@ -122,7 +122,7 @@ impl FailingStore {
         }
     }
 
-    /// Another client of the same objects, with its own troubles.
+    /// Returns another client of the same objects, with its own `is_lost` hook.
     #[must_use]
     pub fn client<Waits>(&self, is_lost: impl Fn() -> Waits + Send + Sync + 'static) -> FailingStore
     where
@@ -170,6 +170,7 @@ impl FailingStore {
         objects.iter().flatten().map(|object| object.size).sum()
     }
 
+    /// Sends one request or response through the hook. Fails if the message is lost.
     fn pass(&self) -> impl Future<Output = Result<()>> + Send + 'static {
         let is_lost = (self.is_lost)();
         async move {
@@ -246,13 +247,13 @@ impl ObjectStore for FailingStore {
         self.list_with_offset(prefix, &Path::default())
     }
 
-    /// If the answer is lost, half of it arrives.
+    /// If the response is lost, the first half of the listing arrives before the error.
     fn list_with_offset(
         &self,
         prefix: Option<&Path>,
         offset: &Path,
     ) -> BoxStream<'static, Result<ObjectMeta>> {
-        let (request, listed, answer) =
+        let (request, listed, response) =
             (self.pass(), self.share.visible().list_with_offset(prefix, offset), self.pass());
         let usage = Arc::clone(&self.usage);
         #[cfg(test)]
@@ -266,7 +267,7 @@ impl ObjectStore for FailingStore {
             let mut found: Vec<Result<ObjectMeta>> = listed.collect().await;
             usage.lock().requests += 1 + found.len() / 1_000;
             usage.lock().names += found.len();
-            if let Err(error) = answer.await {
+            if let Err(error) = response.await {
                 found.truncate(found.len() / 2);
                 found.push(Err(error));
             }

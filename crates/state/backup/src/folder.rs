@@ -1,4 +1,4 @@
-//! Objects as files in a folder.
+//! Stores backup objects as files in a directory.
 //!
 //! The folder is often on the disk of the log. If a backup were synced as a whole, the log's syncs would wait until it is written.
 //! So files are written and read at the pace of the calling thread: see [`backend::pace`].
@@ -13,17 +13,16 @@ use std::time::Duration;
 use backend::pace::{self, Disk, Pace, STEP, SteppedFile};
 use bytes::Bytes;
 
-/// Increments must keep up with the clients' writes, also where each sync is slow. So a file of up to this size gives way only
-/// for so long.
+/// Increments must keep up with the clients' writes, even on a disk with slow syncs. So the write of a file of up to [`SMALL_FILE`] bytes stops pausing for other disk users after [`SMALL_FILE_PATIENCE`].
 const SMALL_FILE: u64 = 16 << 20;
 const SMALL_FILE_PATIENCE: Duration = Duration::from_millis(150);
 
-/// How the name of a folder begins through which a large file passes while it is removed.
+/// The name prefix of the temporary folder into which a large file is moved while it is removed in steps.
 const REMOVING: &str = ".removing";
 
-/// Creates a folder with those above it. Only its owner may read them: backups have everything.
+/// Creates a folder and its parents. Only the owner may read them, since backups contain all data.
 ///
-/// If a folder above the cluster's `marker` is missing, the location has gone since it was checked. Created again, it would look emptied.
+/// `marker` is the path of the location marker. A missing folder above that path is not created: the location has disappeared since it was checked, and a new empty folder would look as if the backups had been deleted.
 fn create(dir: &Path, marker: Option<&Path>) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
@@ -39,43 +38,42 @@ fn create(dir: &Path, marker: Option<&Path>) -> io::Result<()> {
     }
 }
 
-/// Writes a file, which appears once all of it is on the disk. It is complete after `size` bytes, or at an empty piece.
+/// Writes a file, which gets its name only once all of it is on the disk. The data is complete after `size` bytes, or at an empty piece.
 pub(crate) fn write(
     path: &Path,
     marker: Option<&Path>,
     size: u64,
     pieces: impl IntoIterator<Item = Result<Bytes, String>>,
 ) -> Result<(), String> {
-    let words = |error: io::Error| format!("cannot write {}: {error}", path.display());
+    let to_error = |error: io::Error| format!("cannot write {}: {error}", path.display());
     let dir = path.parent().unwrap_or(path);
-    create(dir, marker).map_err(words)?;
-    let (unfinished, file) = dir.metadata().and_then(|dir| create_beside(path, &dir)).map_err(words)?;
-    // The lock shows `remove_unfinished` that this process still runs. Without locks, it goes by the file's age.
+    create(dir, marker).map_err(to_error)?;
+    let (unfinished, file) = dir.metadata().and_then(|dir| create_beside(path, &dir)).map_err(to_error)?;
+    // The lock shows `remove_unfinished` that this process still runs. On a file system without locks, that function uses the file's age.
     let _ = file.try_lock();
-    let publish = || std::fs::rename(&unfinished, path).and_then(|()| sync(dir)).map_err(words);
-    let written = fill(&file, size, pieces, words).and_then(|()| publish());
+    let publish = || std::fs::rename(&unfinished, path).and_then(|()| sync(dir)).map_err(to_error);
+    let written = fill(&file, size, pieces, to_error).and_then(|()| publish());
     if written.is_err() {
         let _ = std::fs::remove_file(&unfinished);
     }
     written
 }
 
-/// A new file, whose name has a `#` and a number behind that of the object. [`remove_unfinished`] knows it by that, and lists leave
-/// it out.
+/// Creates the temporary file `PATH#NUMBER`. [`remove_unfinished`] recognizes it by the `#`, and listings omit it.
 fn create_beside(path: &Path, dir: &Metadata) -> io::Result<(PathBuf, File)> {
     let mut number = 1;
     loop {
         let mut name = OsString::from(path);
         name.push(format!("#{number}"));
         match create_as_private_as(Path::new(&name), dir) {
-            // Of a leader that has died, or does not know yet that another one leads.
+            // The file belongs to a leader that has died, or that does not know yet that it was replaced.
             Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
             file => return Ok((name.into(), file?)),
         }
     }
 }
 
-/// A new file for the same readers as its folder. If the folder's group is not the file's, its members read the file as others.
+/// Creates a file that the same users can read as its folder. If the file gets another group than the folder, the folder's group needs the file's read permission for others.
 fn create_as_private_as(path: &Path, dir: &Metadata) -> io::Result<File> {
     let allowed = dir.mode() & 0o666 | 0o600;
     let for_others = (allowed & 0o040) >> 3;
@@ -84,7 +82,7 @@ fn create_as_private_as(path: &Path, dir: &Metadata) -> io::Result<File> {
         && let Ok(own) = file.metadata()
         && own.gid() == dir.gid()
     {
-        // Some shares have fixed modes. The folder keeps others out anyway.
+        // A failure is ignored: some shares have fixed modes, and the folder's mode keeps other users out anyway.
         let _ = file.set_permissions(Permissions::from_mode(own.mode() & allowed));
     }
     Ok(file)
@@ -94,7 +92,7 @@ fn fill(
     file: &File,
     size: u64,
     pieces: impl IntoIterator<Item = Result<Bytes, String>>,
-    words: impl Fn(io::Error) -> String,
+    to_error: impl Fn(io::Error) -> String,
 ) -> Result<(), String> {
     let _hurry = (size <= SMALL_FILE).then(|| Pace::current().hurry_after(SMALL_FILE_PATIENCE).enter());
     let mut stepped = SteppedFile::new(file);
@@ -103,20 +101,20 @@ fn fill(
     for piece in pieces {
         let piece = piece?;
         has_ended = piece.is_empty();
-        stepped.write_all(&piece).map_err(&words)?;
+        stepped.write_all(&piece).map_err(&to_error)?;
         written += piece.len() as u64;
     }
     if written != size && !has_ended {
         // The producer of the pieces has stopped.
-        return Err(words(io::Error::other(format!("the data ended after {written} of {size} bytes"))));
+        return Err(to_error(io::Error::other(format!("the data ended after {written} of {size} bytes"))));
     }
-    file.sync_all().map_err(words)
+    file.sync_all().map_err(to_error)
 }
 
 /// The finished files and the folders in `dir` whose names are `from` or later.
 ///
 /// # Errors
-/// Any call fails, unless its entry was removed meanwhile. Pruning deletes the objects of a manifest that a listing omits.
+/// A system call fails, other than for an entry that was removed meanwhile. A partial listing would be dangerous, since pruning deletes the objects of a manifest that is not listed.
 pub(crate) fn entries(dir: &Path, from: &str) -> io::Result<Vec<(String, Metadata)>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir)? {
@@ -133,14 +131,14 @@ pub(crate) fn entries(dir: &Path, from: &str) -> io::Result<Vec<(String, Metadat
     Ok(found)
 }
 
-/// Reads the next step of a file. It is empty at the end.
+/// Reads the next [`STEP`] bytes of a file. The result is empty at the end of the file.
 pub(crate) fn read_step(file: &File, disk: &Disk) -> io::Result<Bytes> {
     let mut step = Vec::with_capacity(STEP);
     disk.read(STEP, || file.take(STEP as u64).read_to_end(&mut step))?;
     Ok(step.into())
 }
 
-/// Removes a file below `dir`. Freeing a large one at once would stall the disk. A copy in progress stays whole.
+/// Removes a file below `dir`. A large file is freed in steps, since freeing it at once would stall the disk. A process that is copying the file still reads all of it.
 pub(crate) fn remove(dir: &Path, disk: &Disk, path: &Path) -> io::Result<()> {
     let size = path.symlink_metadata()?.len();
     if size > SMALL_FILE
@@ -156,8 +154,7 @@ fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Removes the unfinished files whose writer has ended, in all folders of this one. Those that were last written `before` this time
-/// are removed in any case.
+/// Removes the temporary files whose writer has exited, in all subfolders of `dir`. Files that were last written before the time `before` are removed even if they are locked.
 pub(crate) fn remove_unfinished(dir: &Path, before: i64) -> io::Result<()> {
     for folder in std::fs::read_dir(dir)? {
         let folder = folder?;
@@ -165,14 +162,14 @@ pub(crate) fn remove_unfinished(dir: &Path, before: i64) -> io::Result<()> {
             continue;
         }
         if folder.file_name().to_string_lossy().starts_with(REMOVING) {
-            // Another process may still be at it.
+            // Another process may be removing the same folder, so a failure is ignored.
             let _ = std::fs::remove_dir_all(folder.path());
             continue;
         }
         for file in std::fs::read_dir(folder.path())? {
             let file = file?;
             if file.file_name().to_string_lossy().contains('#') && is_abandoned(&file.path(), before) {
-                // Another leader may have removed it. A file that stays is tried again after the next full backup.
+                // A failure is ignored: another leader may have removed the file, and the removal is retried after the next full backup.
                 let _ = std::fs::remove_file(file.path());
             }
         }
@@ -180,7 +177,7 @@ pub(crate) fn remove_unfinished(dir: &Path, before: i64) -> io::Result<()> {
     Ok(())
 }
 
-/// A writer locks its file before the first byte, so an empty file without a lock may be about to get one.
+/// Whether a temporary file has no writer any longer. A writer locks its file before the first byte, so an empty file without a lock may still be in use.
 fn is_abandoned(path: &Path, before: i64) -> bool {
     // NFS locks only files that are open for writing.
     let Ok(file) = File::options().write(true).open(path) else { return false };
@@ -222,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cleanup_at_any_point_of_a_write_leaves_the_file_to_its_writer() {
+    fn a_cleanup_never_removes_a_file_being_written() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log/one.log");
         let pieces = (0..4).map(|_| {
@@ -239,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_creates_no_folder_that_has_gone_with_the_marker() {
+    fn a_write_does_not_recreate_a_missing_location() {
         for (existing, is_written) in [("", false), ("backups", false), ("backups/cluster", true)] {
             let root = tempfile::tempdir().unwrap();
             std::fs::create_dir_all(root.path().join(existing)).unwrap();

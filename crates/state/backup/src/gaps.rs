@@ -1,8 +1,6 @@
 //! The revisions that the backups should have, but that cannot be restored.
 //!
-//! A gap arises when the WAL has dropped entries before they were backed up, or when objects are lost. The retention leaves holes
-//! between old backups too, and it removes what shows a loss. So the leader lists the gaps that it has found in its manifests.
-//! `cairn status`, the metrics and `cairn backup list` all read them through [`current`].
+//! A gap arises when the WAL has dropped entries before they were backed up, or when objects are lost. A listing alone cannot show gaps: pruning also leaves holes between old backups, and deletes the manifests that reveal a loss. So the leader records the gaps that it has found in its manifests. `cairn status`, the metrics and `cairn backup list` all read them through [`current`].
 
 use std::fmt;
 
@@ -13,15 +11,15 @@ use crate::retention::Retention;
 use crate::timeline::{Defects, Timeline};
 use crate::times::Uptime;
 
-/// A gap is reported for at least so many seconds, also if the retention keeps less.
+/// The fewest seconds for which a gap is reported, even if the retention is shorter.
 const SHORTEST_REPORT: i64 = 3_600;
 
 /// Consecutive revisions that cannot be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gap {
-    /// The first of them.
+    /// The first lost revision.
     pub first: i64,
-    /// The last of them.
+    /// The last lost revision.
     pub last: i64,
     /// The uptime of the timeline at the end of the gap, in seconds.
     pub(crate) uptime: i64,
@@ -37,12 +35,12 @@ impl fmt::Display for Gap {
 }
 
 impl Gap {
-    /// Whether the retention would have deleted its revisions by the uptime `now`.
+    /// Whether the retention would have deleted the gap's revisions anyway by the uptime `now`.
     pub(crate) fn has_aged_out(self, now: i64, retention: Retention) -> bool {
         now - self.uptime > retention.all.max(SHORTEST_REPORT)
     }
 
-    /// Whether both have a revision in common.
+    /// Whether the two gaps have a revision in common.
     pub(crate) fn overlaps(self, other: Gap) -> bool {
         self.first <= other.last && other.first <= self.last
     }

@@ -1,7 +1,7 @@
-//! The changes that the backups of one timeline have.
+//! Replays the backups of one timeline, so that `cairn log` and `cairn undo` can read changes that the cluster has compacted.
 //!
 //! Only a replay shows what an entry has changed, and a replay runs forwards from a full backup. A search for the newest change of
-//! some kind therefore replays the increments after the newest full backup, and then ever longer periods before it. So it reads
+//! some kind therefore replays the increments after the newest full backup, and then ever longer periods before it. That way the search reads
 //! each increment once, and few of the full backups.
 
 use apply::Shared;
@@ -10,7 +10,7 @@ use time_index::{Moment, time_text};
 use crate::archive::Archive;
 use crate::catalog::Catalog;
 use crate::error::Error;
-use crate::extract::{Keeps, in_memory};
+use crate::extract::{KeyFilter, in_memory};
 use crate::manifest::{Full, Id, Part};
 use crate::observer::Observer;
 use crate::replay::{Progress, Replay};
@@ -21,7 +21,7 @@ use crate::times;
 /// A timeline, and what is known to be wrong with its objects.
 pub struct History {
     archive: Archive,
-    /// The timeline.
+    /// The timeline that is replayed.
     pub timeline: Timeline,
     /// The other timelines of the cluster with their last states, the oldest first.
     pub others: Vec<(Id, Moment)>,
@@ -73,7 +73,7 @@ impl History {
         self.timeline.parts(&Defects::new()).into_iter().map(Part::end).chain(fulls)
     }
 
-    /// The newest revision up to `until` that a replay can pass.
+    /// The newest revision up to `until` whose change a replay can show.
     pub fn last_change(&self, until: i64) -> Option<i64> {
         let ranges = self.timeline.ranges(&self.defects).into_iter();
         ranges.rev().find_map(|(from, to)| Some(to.revision.min(until)).filter(|last| *last > from.revision))
@@ -82,7 +82,7 @@ impl History {
     /// Why an object with changes after revision `after` and up to `until` cannot be used.
     pub fn damage(&self, after: i64, until: i64) -> Option<&str> {
         let parts = self.timeline.parts(&Defects::new());
-        // The increment that has `until` may end later, and one that raises no revision also breaks the chain.
+        // The increment that contains `until` may end at a later revision. A damaged increment that raises no revision also interrupts a replay.
         let last = parts.iter().map(|part| part.revision).filter(|end| *end >= until).min().unwrap_or(until);
         let parts =
             parts.iter().filter(|part| (after..=last).contains(&part.revision)).map(|part| &part.name);
@@ -91,7 +91,7 @@ impl History {
         parts.chain(fulls).find_map(|name| self.defects.get(name)).map(String::as_str)
     }
 
-    /// Names the revisions after `after` and up to `until`, which no replay can pass, and says why.
+    /// Describes a gap for a message: the revisions after `after` and up to `until`, which cannot be replayed, and the cause.
     pub fn gap(&self, after: i64, until: i64) -> String {
         let from = self.listed().filter(|state| state.revision <= after).map(|state| state.time).max();
         let to = self.listed().filter(|state| state.revision >= until).map(|state| state.time).min();
@@ -104,9 +104,9 @@ impl History {
         )
     }
 
-    /// A route that passes the state of `revision`, and continues to revision `until` or to the next gap. It begins with the last
-    /// full backup before that state, or so many `earlier` as no gap prevents; but with none before the last one that has revision
-    /// `floor`.
+    /// Returns a route that passes the state of `revision`, and continues to revision `until` or to the next gap.
+    ///
+    /// The route begins `earlier` full backups before the last one that precedes that state. It never begins before a gap, or before the last full backup at or below revision `floor`.
     ///
     /// # Errors
     /// No route passes that state.
@@ -133,7 +133,7 @@ impl History {
         Ok(route)
     }
 
-    /// Whether a key was given, and the full backup of a route needs none.
+    /// Whether the full backup of a route is unencrypted although a key was given.
     pub fn is_unencrypted(&self, route: &Route) -> bool {
         self.archive.keys.encrypts() && route.full.stored.as_ref().is_some_and(|stored| stored.key.is_none())
     }
@@ -141,7 +141,7 @@ impl History {
     /// Excludes the object that a replay has found damaged, missing or archived from later routes, and returns the cause.
     ///
     /// # Errors
-    /// `error` is of another kind.
+    /// Returns `error` if it names no object, or one that is already excluded.
     pub fn avoid(&mut self, error: Error) -> Result<String, Error> {
         let Some(name) = error.object().or(error.archived()).filter(|name| !self.defects.contains_key(*name))
         else {
@@ -173,14 +173,14 @@ impl History {
         Ok(replay.shared)
     }
 
-    /// Replays a route in memory. Only the `wanted` keys are sure to be there, and to have their values.
+    /// Replays a route in memory. Keys other than the `wanted` ones may be absent, or have empty values.
     ///
     /// # Errors
     /// An object is damaged or missing, or the observer failed.
     pub async fn replay_in_memory(
         &self,
         route: &Route,
-        wanted: Keeps<'_>,
+        wanted: KeyFilter<'_>,
         observer: &mut dyn Observer,
         progress: Progress<'_>,
     ) -> Result<(), Error> {

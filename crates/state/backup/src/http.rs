@@ -1,5 +1,4 @@
-//! The HTTP client for buckets. `object_store` implements their protocols; connections, proxies and certificates are handled
-//! here, with the TLS client that the rest of Cairn uses.
+//! The HTTP client for buckets. The library `object_store` implements the buckets' protocols. This module handles connections, proxies and certificates, with the TLS client that the rest of Cairn uses.
 
 use std::error::Error as StdError;
 use std::pin::Pin;
@@ -36,14 +35,15 @@ use crate::proxy::{Proxies, Proxy, host};
 const CONNECT: Duration = Duration::from_secs(10);
 
 /// How long a request may make no progress. There is no limit for its whole duration.
-const SILENCE: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The same while a store joins the parts of an upload, which may take minutes.
+/// How long the request that completes a multipart upload may make no progress. Joining the parts may last minutes.
 const COMPLETION: Duration = Duration::from_secs(600);
 
-/// The bytes of a request that sockets may buffer, whose progress cannot be seen, and their lowest rate per second.
+/// The bytes of a request that sockets may buffer. Their progress cannot be observed, so the timeout is extended by the time to send them.
 const BUFFERED: usize = 4 << 20;
-const SLOWEST: usize = 100_000;
+/// The lowest assumed rate of an upload, in bytes per second.
+const MIN_BYTES_PER_SECOND: usize = 100_000;
 
 /// The bytes by which the progress of an upload is measured.
 const PIECE: usize = 64 << 10;
@@ -51,7 +51,7 @@ const PIECE: usize = 64 << 10;
 const NO_AWS: &str =
     "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE, or give this machine an IAM role";
 
-/// The paths at which the library asks a metadata service when it has no credentials, and the advice if that fails.
+/// The paths at which the library queries a cloud's metadata service when it has no credentials, each with the advice to print if the query fails.
 const METADATA: [(&str, &str); 4] = [
     ("/latest/api/token", NO_AWS),
     ("/latest/meta-data/iam/", NO_AWS),
@@ -69,14 +69,14 @@ pub(crate) struct Connector {
     pub(crate) proxies: Arc<Proxies>,
     pub(crate) connect_timeout: Duration,
     /// How long a request may make no progress.
-    pub(crate) silence: Duration,
+    pub(crate) stall_timeout: Duration,
     pub(crate) user_agent: Option<HeaderValue>,
 }
 
 impl Connector {
     pub(crate) fn new(tls: tls::Client) -> Connector {
         let proxies = Arc::default();
-        Connector { tls, proxies, connect_timeout: CONNECT, silence: SILENCE, user_agent: None }
+        Connector { tls, proxies, connect_timeout: CONNECT, stall_timeout: STALL_TIMEOUT, user_agent: None }
     }
 
     async fn dial(&self, to: Uri) -> io::Result<Dialled> {
@@ -103,7 +103,7 @@ impl Connector {
     }
 }
 
-/// Adds to a failed handshake how to trust a server.
+/// If a TLS handshake has failed because of a certificate, adds advice on how to trust the server's CA.
 fn with_advice(error: io::Error) -> io::Error {
     if !error.to_string().contains("certificate") {
         return error;
@@ -132,7 +132,7 @@ impl HttpConnector for Connector {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(SILENCE)
+            .pool_idle_timeout(STALL_TIMEOUT)
             .build(self.clone());
         Ok(HttpClient::new(Requests { client, connector: self.clone() }))
     }
@@ -156,6 +156,7 @@ impl Service<Uri> for Connector {
     }
 }
 
+/// Sends the library's requests, with timeouts that run only while nothing is transferred.
 #[derive(Debug)]
 struct Requests {
     client: Client<Connector, Upload>,
@@ -165,10 +166,10 @@ struct Requests {
 #[async_trait]
 impl HttpService for Requests {
     async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let silence =
-            self.connector.silence.max(if is_completion(&request) { COMPLETION } else { Duration::ZERO });
+        let stall_timeout =
+            self.connector.stall_timeout.max(if is_completion(&request) { COMPLETION } else { Duration::ZERO });
         let length = request.body().content_length();
-        let sending = Duration::from_secs((length.min(BUFFERED) / SLOWEST) as u64);
+        let sending = Duration::from_secs((length.min(BUFFERED) / MIN_BYTES_PER_SECOND) as u64);
         let metadata = METADATA.iter().find(|(path, _)| request.uri().path().starts_with(path));
         let rejections = rejections(&request);
         let proxy = self.connector.proxies.of(request.uri());
@@ -183,8 +184,8 @@ impl HttpService for Requests {
         let progress = Arc::new(Notify::new());
         let request =
             request.map(|body| Upload { body, rest: Bytes::new(), length, progress: Arc::clone(&progress) });
-        let response = while_progressing(self.client.request(request), &progress, silence + sending).await;
-        let response = response.ok_or_else(silent).and_then(|response| response.map_err(failure));
+        let response = while_progressing(self.client.request(request), &progress, stall_timeout + sending).await;
+        let response = response.ok_or_else(timed_out).and_then(|response| response.map_err(failure));
         if let Some((_, advice)) = metadata
             && response.as_ref().map_or(true, |response| response.status() == StatusCode::NOT_FOUND)
         {
@@ -198,7 +199,7 @@ impl HttpService for Requests {
         if rejections.contains(&response.status().as_u16()) {
             return Err(HttpError::new(HttpErrorKind::Unknown, Unsupported(response.status())));
         }
-        let frames = |body| stream::try_unfold(body, move |body| next_frame(body, silence));
+        let frames = |body| stream::try_unfold(body, move |body| next_frame(body, stall_timeout));
         Ok(response.map(|body| HttpResponseBody::new(StreamBody::new(frames(body)))))
     }
 }
@@ -212,8 +213,9 @@ fn is_completion(request: &HttpRequest) -> bool {
 /// The body of a request, which reports each piece that the connection accepts.
 struct Upload {
     body: HttpRequestBody,
-    /// What is left of the last frame, and of the whole body.
+    /// The unsent bytes of the last frame.
     rest: Bytes,
+    /// The number of unsent bytes of the whole body.
     length: usize,
     progress: Arc<Notify>,
 }
@@ -247,7 +249,7 @@ impl Body for Upload {
     }
 }
 
-/// Runs `work` until it has reported no progress for `limit`.
+/// Runs `work`. Returns `None` if it reports no progress for `limit`.
 async fn while_progressing<T>(
     work: impl Future<Output = T>,
     progress: &Notify,
@@ -291,13 +293,13 @@ pub(crate) fn is_unsupported(error: &object_store::Error) -> bool {
         || chain(error).any(|error| error.is::<Unsupported>())
 }
 
-/// The next frame of a response, and the rest.
+/// Returns the next frame of a response, and the remaining body.
 async fn next_frame(
     mut body: Incoming,
-    silence: Duration,
+    stall_timeout: Duration,
 ) -> Result<Option<(Frame<Bytes>, Incoming)>, HttpError> {
-    match timeout(silence, body.frame()).await {
-        Err(_) => Err(silent()),
+    match timeout(stall_timeout, body.frame()).await {
+        Err(_) => Err(timed_out()),
         Ok(None) => Ok(None),
         Ok(Some(Ok(frame))) => Ok(Some((frame, body))),
         Ok(Some(Err(error))) => {
@@ -306,7 +308,7 @@ async fn next_frame(
     }
 }
 
-fn silent() -> HttpError {
+fn timed_out() -> HttpError {
     HttpError::new(
         HttpErrorKind::Timeout,
         io::Error::new(io::ErrorKind::TimedOut, "the request to the bucket timed out"),
@@ -377,7 +379,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_upload_times_out_only_without_progress() {
-        for (pause, expected) in [(SILENCE / 2, Some(20 * PIECE)), (SILENCE * 2, None)] {
+        for (pause, expected) in [(STALL_TIMEOUT / 2, Some(20 * PIECE)), (STALL_TIMEOUT * 2, None)] {
             let (length, progress) = (20 * PIECE, Arc::new(Notify::new()));
             let body = vec![0; length].into();
             let mut upload = Upload { body, rest: Bytes::new(), length, progress: Arc::clone(&progress) };
@@ -389,7 +391,7 @@ mod tests {
                 }
                 sent
             };
-            assert_eq!(while_progressing(sending, &progress, SILENCE).await, expected);
+            assert_eq!(while_progressing(sending, &progress, STALL_TIMEOUT).await, expected);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! An increment: the entries that were committed since the last one, and when.
+//! The format of an increment: the entries that were committed since the previous increment, and the times of their states.
 //!
 //! The object is a protobuf message. Its fields never change their meaning; a reader refuses a `format` that it does not know.
 //! It is written in pieces, since concatenated messages are read as one.
@@ -23,10 +23,10 @@ struct Encoded {
     /// Each is a `raftpb.Entry`.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     entries: Vec<Bytes>,
-    /// In order.
+    /// When states within these entries were first seen, in order.
     #[prost(message, repeated, tag = "5")]
     moments: Vec<Moment>,
-    /// Absent in older increments: see `legacy`.
+    /// When each state was current. Absent in the increments of the first release: see `legacy`.
     #[prost(message, repeated, tag = "6")]
     spans: Vec<Span>,
 }
@@ -34,11 +34,11 @@ struct Encoded {
 /// Consecutive committed entries of a cluster's log.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Increment {
-    /// The cluster.
+    /// The ID of the cluster.
     pub cluster_id: u64,
     /// The term of the entry before the first one.
     pub term_before: Term,
-    /// At least one, without gaps.
+    /// The entries. There is at least one, and their indexes are consecutive.
     pub entries: Vec<Entry>,
     /// When states within these entries were first seen.
     pub moments: Vec<Moment>,
@@ -52,9 +52,9 @@ pub(crate) struct Outline {
     pub(crate) before: (u64, Term),
     /// The state after the last entry.
     pub(crate) end: Moment,
-    /// That entry's term.
+    /// The term of the last entry.
     pub(crate) term: u64,
-    /// The fingerprint of the log up to it.
+    /// The fingerprint of the log up to the last entry.
     pub(crate) entry: String,
     /// The encoded size of the entries.
     pub(crate) size: u64,
@@ -69,30 +69,32 @@ impl Increment {
         ends.map_or_else(Default::default, |(first, last)| (first.index, last.index))
     }
 
-    /// The piece before the entries.
+    /// Encodes the fields that precede the entries.
     pub(crate) fn encode_head(cluster_id: u64, Term(term_before): Term) -> Bytes {
         Encoded { format: FORMAT, cluster_id, term_before, ..Encoded::default() }.encode_to_vec().into()
     }
 
-    /// A piece with some of the entries.
+    /// Encodes a batch of entries.
     pub(crate) fn encode_entries(entries: Vec<Entry>) -> Bytes {
         let entries = entries.into_iter().map(|entry| entry.encode().into()).collect();
         Encoded { entries, ..Encoded::default() }.encode_to_vec().into()
     }
 
-    /// The bytes of an entry in such a piece: a tag, a length and the message.
+    /// The size of one entry in the output of [`Increment::encode_entries`]: a tag, a length and the message.
     pub(crate) fn encoded_size(entry: &Entry) -> u64 {
         let length = entry.encode().len();
         (1 + prost::length_delimiter_len(length) + length) as u64
     }
 
-    /// The piece after the entries.
+    /// Encodes the fields that follow the entries.
     pub(crate) fn encode_tail(moments: Vec<Moment>, spans: Vec<Span>) -> Bytes {
         Encoded { moments, spans, ..Encoded::default() }.encode_to_vec().into()
     }
 
+    /// Decodes an increment, and checks the order of its entries.
+    ///
     /// # Errors
-    /// The reason why it cannot be applied, in words.
+    /// The increment is malformed, or has an unknown format.
     pub(crate) fn decode(bytes: Bytes) -> Result<Increment, String> {
         let encoded = Encoded::decode(bytes).map_err(|error| error.to_string())?;
         if encoded.format != FORMAT {
@@ -141,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_and_nothing_else() {
+    fn increments_round_trip_and_malformed_ones_are_refused() {
         let moments = vec![Moment { time: 5, index: 4, revision: 2 }];
         let made = |entries| Increment {
             cluster_id: 9,

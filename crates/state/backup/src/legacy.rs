@@ -1,9 +1,9 @@
-//! Reads the folders that releases before 0.7.0 have written. They cannot be converted, since a bucket may be locked.
+//! Reads the folders that releases before 0.7.0 have written. Such a folder cannot be converted, since a bucket may lock its objects.
 //!
 //! | written by | what differs |
 //! |---|---|
-//! | the first release | Names of manifests have no timeline, writer and sequence number, but only a numbered *history*. Manifests do not say which ones precede them, or whether their writer has stopped. They have no markers, and are deleted without regard to those of later writers. Objects have no `stored`, and increments no spans. |
-//! | up to 0.4 | Manifests have no uptime. A leader has taken segments for ordinary manifests, and may have deleted the one whose name has the index of the full backup. So a sealed manifest never has that name. |
+//! | the first release | Names of manifests have no timeline, writer and sequence number, but only a *history* number, which that release used in place of a timeline. Manifests do not record which ones precede them, or whether their writer has stopped. They have no markers, and are deleted without regard to those of later writers. Objects have no `stored`, and increments no spans. |
+//! | up to 0.4 | Manifests have no uptime. A leader of these releases mistakes segments for ordinary manifests, and may delete the manifest whose name has the index of the full backup. So a sealed manifest, on which segments depend, never has that name. |
 //! | up to 0.5 | Manifests name no members. |
 //!
 //! One folder can have manifests of several releases, also within one timeline. Absent fields need no code here: they have defaults.
@@ -13,13 +13,13 @@ use std::collections::BTreeSet;
 use time_index::{Moment, Period, RESOLUTION, Span};
 
 use crate::archive::Archive;
-use crate::catalog::Entry;
+use crate::catalog::CatalogEntry;
 use crate::error::Error;
-use crate::manifest::{Id, Name, Part};
+use crate::manifest::{Id, ManifestName, Part};
 use crate::timeline::Timeline;
 use crate::times::periods;
 
-/// The timeline, the writer and the sequence number for a name that has none.
+/// Derives the timeline, the writer and the sequence number for a manifest name of the first release, which has none of them.
 pub(crate) fn identity(history: u32, last: u64) -> (Id, Id, u64) {
     (Id(history.into()), Id(history.into()), last)
 }
@@ -29,9 +29,8 @@ fn is_history(timeline: Id) -> bool {
     timeline.0 <= u32::MAX.into()
 }
 
-/// Puts the manifests of the first release into the timeline that has their history, if there is only one. During an upgrade, a
-/// leader of that release has kept the history of the manifest that it continued.
-pub(crate) fn assign_timelines(names: &mut [Name]) {
+/// Assigns each manifest of the first release to the newer timeline with the same history number, if there is exactly one. During an upgrade, a leader of the first release has kept the history number of the manifest that it continued.
+pub(crate) fn assign_timelines(names: &mut [ManifestName]) {
     let named = names.iter().filter(|name| !name.is_legacy);
     let timelines: BTreeSet<(u32, Id)> = named.map(|name| (name.history, name.timeline)).collect();
     for name in names.iter_mut().filter(|name| name.is_legacy) {
@@ -43,27 +42,25 @@ pub(crate) fn assign_timelines(names: &mut [Name]) {
 }
 
 /// Whether `other`, of another writer, precedes the manifest `own` of the first release.
-pub(crate) fn follows(own: &Name, other: &Name) -> bool {
+pub(crate) fn follows(own: &ManifestName, other: &ManifestName) -> bool {
     own.timeline == other.timeline && own.last > other.last
 }
 
 /// Whether a later leader of the first release may have pruned a missing manifest, and left its marker.
-pub(crate) fn may_have_pruned(entries: &[Entry], missing: &Name) -> bool {
-    let is_later = |own: &Name| own.is_legacy && (own.history, own.full) > (missing.history, missing.full);
+pub(crate) fn may_have_pruned(entries: &[CatalogEntry], missing: &ManifestName) -> bool {
+    let is_later = |own: &ManifestName| own.is_legacy && (own.history, own.full) > (missing.history, missing.full);
     entries.iter().any(|entry| is_later(&entry.name))
 }
 
-/// Whether `other` comes after the timeline that ends with `end`, if one of them is of the first release. A higher history alone
-/// does not show that, since two could be written at the same time.
-pub(crate) fn replaces(entries: &[Entry], other: &Entry, end: &Entry) -> bool {
+/// Whether `other` comes after the timeline that ends with `end`, if one of them is of the first release. A higher history number alone does not prove that, since two histories could be written at the same time.
+pub(crate) fn replaces(entries: &[CatalogEntry], other: &CatalogEntry, end: &CatalogEntry) -> bool {
     let own = entries.iter().filter(|entry| entry.name.history == other.name.history);
     (end.name.is_legacy || is_history(other.name.timeline))
         && other.name.history > end.name.history
         && own.map(|entry| entry.manifest.full.time).min() >= Some(end.manifest.end().time)
 }
 
-/// The spans of an increment of the first release, which stored only when each state was first seen. Empty unless the times of the
-/// increment satisfy `is_near`.
+/// Derives the spans of an increment of the first release, which stored only when each state was first seen. Returns no spans, and downloads nothing, unless the increment's first and last time satisfy `is_near`.
 pub(crate) async fn spans(
     archive: &Archive,
     timeline: &Timeline,
@@ -88,26 +85,28 @@ fn state_before(timeline: &Timeline, parts: &[&Part], part: &Part) -> Option<Mom
     states.find(|state| (part.first - 1..part.last).contains(&state.index))
 }
 
-/// The time of the last increment of the first release. No periods show which times before it are known.
+/// The time of the last increment of the first release. Those increments have no periods, so the manifests do not show which earlier times can be restored.
 pub(crate) fn last_time(timeline: &Timeline) -> Option<i64> {
     let parts = timeline.manifests().flat_map(|manifest| &manifest.log);
     parts.filter(|part| part.stored.is_none()).map(|part| part.time).max()
 }
 
-/// As [`time_index::ClockHistory::admits`], for increments that have no periods.
+/// Whether an inferred span agrees with the times of the increments that have no periods. [`time_index::ClockHistory::admits`] makes the same check against periods.
 pub(crate) fn is_plausible(span: &Span, parts: &[&Part]) -> bool {
     parts.iter().filter(|part| part.periods.is_empty()).all(|part| {
         let is_earlier = part.revision < span.revision;
         let is_later = part.last > span.index && part.revision > span.revision;
-        !(is_earlier && part.time > span.from + RESOLUTION || is_later && part.time < span.until - RESOLUTION)
+        let is_dated_too_late = is_earlier && part.time > span.from + RESOLUTION;
+        let is_dated_too_early = is_later && part.time < span.until - RESOLUTION;
+        !(is_dated_too_late || is_dated_too_early)
     })
 }
 
-/// The periods that the kept increments show, for the manifests that have no uptime.
+/// Estimates the uptime for manifests that record none. Each item is a period in which the remaining increments show that the cluster ran: its first index, its first second and its last second.
 pub(crate) struct Observed(Vec<(u64, i64, i64)>);
 
 impl Observed {
-    /// Increments that are at most so many seconds apart show that the cluster ran in between, even if no member noted that.
+    /// Two increments that are at most this many seconds apart show that the cluster ran in between, even if no member recorded that.
     const STEP: i64 = 60;
 
     pub(crate) fn of(timeline: &Timeline) -> Observed {
@@ -126,7 +125,7 @@ impl Observed {
         Observed(known)
     }
 
-    /// The seconds since the first entry after `index`.
+    /// The seconds for which the cluster is known to have run since the first entry after `index`.
     pub(crate) fn after(&self, index: u64) -> i64 {
         let (mut seconds, mut reached) = (0, i64::MIN);
         for &(_, from, until) in self.0.iter().filter(|(first, ..)| *first > index) {

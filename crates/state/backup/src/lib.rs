@@ -7,9 +7,7 @@
 //!
 //! # Idea
 //!
-//! The leader writes a **full backup** from time to time, which is an etcd snapshot. In between it writes **increments**: the
-//! committed log entries themselves. A restore applies them to the full backup with the code that members use, up to the wanted
-//! moment. A **manifest** lists a full backup and the increments after it.
+//! The leader writes a **full backup** from time to time, which is an etcd snapshot. In between it writes **increments**: the committed log entries themselves. A restore applies them to the full backup with the code that members use, up to the requested point in time. A **manifest** lists a full backup and the increments after it.
 //!
 //! ```text
 //!   full ──increment──increment──increment──▶                    manifest 1 ┐ one timeline
@@ -17,25 +15,49 @@
 //!                                        └─ restore ─▶ full ──increment──▶    the next timeline
 //! ```
 //!
-//! A cluster that is founded again, restored or forced often keeps its id, but has other entries at the same indexes. Each such
+//! A cluster that is created again, restored or forced often keeps its id, but has other entries at the same indexes. Each such
 //! **timeline** has a random identity, and entries of two timelines are never combined.
 //!
 //! # Properties
 //!
-//! 1. **Exact or refused.** A request returns the state that it names, or an error with the cause and the moments that exist.
+//! 1. **Exact or refused.** A request returns the state that it names, or an error with the cause and the ranges that can be restored.
 //! 2. **Reported means restorable.** The status and the listed ranges include only what has all its objects, and the leader
 //!    restores its own backups on a schedule.
-//! 3. **Nothing deletes what a kept moment needs**, whatever runs at the same time.
+//! 3. **Nothing deletes what a retained point in time needs**, whatever runs at the same time.
 //! 4. **A missing flag lowers no protection.** A member without a key or a retention neither writes clear text into encrypted
 //!    backups, nor deletes what they were to keep.
 //! 5. **A planned stop loses nothing.** Each member that stops saves all that it has applied.
-//! 6. **An absent location is not an empty one.** Nothing is written to a location that is away, and the backups have no gap while
+//! 6. **An absent location is not an empty one.** Nothing is written to a location that is away (such as an unmounted share), and the backups have no gap while
 //!    a running member has the entries. Every other gap is reported.
 //!
-//! The fourth and the sixth rest on the cluster's *record* of its backups, which is replicated state: see [`apply::backups`].
+//! Properties 4 and 6 rest on the cluster's **record** of its backups. The record is replicated state, and has the backups' location, encryption and retention: see [`apply::backups`].
 //!
-//! None of them needs conditional writes, locks or correct clocks. `tests/model.rs` checks the first three under concurrent faults,
-//! `tests/protection.rs` the fourth, the simulator's `planned-stop` the fifth, and `tests/outages.rs` the last.
+//! No property needs conditional writes, locks or correct clocks. `tests/model.rs` checks the first three under concurrent faults, `tests/protection.rs` the fourth, the simulator's `planned-stop` the fifth, and `tests/outages.rs` the last.
+//!
+//! # Terms
+//!
+//! | term | meaning |
+//! |---|---|
+//! | object | A file in the backup directory, or an object in the bucket. Each cluster ID has its own *folder* of objects. |
+//! | state | The cluster's data after one Raft entry. It is identified by the entry's index, the revision and a time. |
+//! | writer | One leader in one term, with a random ID. It works in *rounds*: check the folder, upload new entries, publish a manifest. |
+//! | part | An increment, as a manifest lists it ([`Part`]). |
+//! | route | A full backup, and the increments that lead from it to a requested state. A *replay* applies them. |
+//! | marker, note | A small object in the subfolder `published`. A marker shows that a manifest was written. A note is a message between processes. The *location marker* is another object, which identifies the backup location. |
+//! | group | The manifests of one writer that begin at the same point. Each replaces the earlier ones. |
+//! | segment | A manifest that omits the older increments, so that a round need not rewrite the whole list. |
+//! | tail | The increments that a stopping member uploads after the last manifest. |
+//! | fingerprint | A hash of the last entries up to an index. Equal fingerprints prove that two logs are the same up to there. |
+//! | span, period | A span is the seconds during which one state was current. A period summarizes consecutive spans. |
+//! | gap | Revisions that the backups should have, but that cannot be restored. |
+//! | defect | An object that is missing or damaged. A manifest in that condition is *broken*. |
+//! | latest, retired | A timeline is latest if no later one has replaced it. An operator retires a timeline so that restores ignore it. |
+//! | source cluster, copy | A copy is a cluster that was restored, promoted or cloned from a source cluster, which may still be running. Two timelines that are written at the same time *compete*. |
+//! | drill | A test restore of the newest backup, which the leader runs on a schedule. |
+//! | uptime | The seconds for which the cluster has run. Backups age by uptime, not by a wall clock. |
+//! | pace | The rate limit of a background job, which pauses so that clients' disk syncs are not delayed. |
+//!
+//! # Modules
 //!
 //! | module | contents |
 //! |---|---|
@@ -44,25 +66,25 @@
 //! | `location`, `volume` | whether a directory or a bucket is the cluster's, is away, or was emptied |
 //! | `gaps` | which revisions are reported as lost |
 //! | `protection` | what a member without `--backup-key-file` or `--backup-retention` does |
-//! | `survey`, `members` | how much of the folder a leader reads, and whether all members share it |
+//! | `folder_checks`, `members` | how much of the folder a leader reads, and whether all members share it |
 //! | `attempts` | why a job waits after a process has died during it |
 //! | `source`, `control` | what the writer needs from its member, and what it offers |
 //! | `catalog`, `timeline` | what a folder contains, and in which order |
 //! | `choice`, `relatives` | which of the clusters at a URL a request means |
 //! | `unattended`, `liveness` | what a starting machine may restore, and whether a cluster still runs |
 //! | `search`, `times` | from a request to a route of objects |
-//! | `replay`, `extract`, `verify`, `thread` | from a route to a store or a snapshot, to keys, or to a verdict |
+//! | `replay`, `extract`, `verify`, `thread` | from a route to a store or a snapshot, to keys, or to a list of problems |
 //! | `history`, `observer` | which changes the backups have, and how `cairn log` and `cairn undo` follow them |
-//! | `saved_log` | the entries that a forced start or a promotion takes |
+//! | `saved_log` | the entries that a forced start or a promotion reads from the backups |
 //! | `changes` | what has changed within one revision |
-//! | `room` | how a drill stays within the memory and the disk of its member |
-//! | `prune`, `retention`, `pruning`, `schedule` | what is deleted, when a leader deletes, and when backups are due |
+//! | `budget` | how a drill stays within the memory and the disk of its member |
+//! | `prune`, `retention`, `prune_schedule`, `schedule` | what is deleted, when a leader deletes, and when backups are due |
 //! | `origin` | what a restored member knows about its state |
-//! | `archive`, `manifest`, `segments`, `increment`, `codec`, `seal`, `checksum` | the objects and their formats |
+//! | `archive`, `manifest`, `segments`, `increment`, `codec`, `encryption`, `checksum` | the objects and their formats |
 //! | `legacy` | how the folders of releases before 0.7.0 are read |
-//! | `original` | whether the cluster from before a restore runs again |
+//! | `source_cluster` | whether the cluster from before a restore runs again |
 //! | `ancestry`, `predecessor` | what a new timeline finds of earlier ones, and what its leader reports |
-//! | `standing` | which timelines no start and no restore drops unasked |
+//! | `protected_timelines` | which timelines a start or a restore may drop only if an operator requests it |
 //! | `objects`, `folder`, `http`, `proxy` | folders and buckets |
 
 mod ancestry;
@@ -92,26 +114,26 @@ mod members;
 mod objects;
 mod observer;
 mod origin;
-mod original;
+mod source_cluster;
 mod planted;
 mod predecessor;
 mod protection;
 mod proxy;
 mod prune;
-mod pruning;
+mod prune_schedule;
 mod relatives;
 mod replay;
 mod retention;
-mod room;
+mod budget;
 mod saved_log;
 mod schedule;
-mod seal;
+mod encryption;
 mod search;
 mod segments;
 mod session;
 mod source;
-mod standing;
-mod survey;
+mod protected_timelines;
+mod folder_checks;
 mod tail;
 mod thread;
 mod timeline;
@@ -122,15 +144,15 @@ mod volume;
 mod write_behind;
 mod writer;
 
-pub use archive::{Archive, Taken};
+pub use archive::{Archive, PendingFull};
 pub use attempts::Job;
 pub use catalog::Catalog;
 pub use changes::Changes;
-pub use choice::{Choice, Doubt, Store, described};
+pub use choice::{Choice, Caveat, Store, described};
 pub use control::{Control, Status};
 pub use datadir::{Failover, Origin};
 pub use error::Error;
-pub use extract::{Keeps, get, preview};
+pub use extract::{KeyFilter, get, preview};
 #[cfg(any(test, feature = "simulated"))]
 pub use failing_store::{FailingStore, Mounted, Usage};
 pub use gaps::Gap;
@@ -140,21 +162,21 @@ pub use manifest::{Full, Id, Manifest, Member, Parent, Part, Stored};
 pub use objects::{Objects, Pieces};
 pub use observer::{Observer, Written};
 pub use origin::{default_bump, state_digest};
-pub use original::Original;
+pub use source_cluster::SourceCluster;
 pub use predecessor::{Unrestored, unrestored};
 pub use protection::Protection;
 pub use prune::{Removed, Surplus, retire};
-pub use replay::{DECOMPRESSING, Progress, Rebuilt, rebuild, rehearse, save};
+pub use replay::{DECOMPRESSING, Progress, Rebuilt, rebuild, replay_for_drill, save};
 pub use retention::Retention;
-pub use room::{Room, drill_memory};
+pub use budget::{Budget, drill_memory};
 pub use saved_log::SavedLog;
 pub use schedule::{Schedule, seconds};
-pub use seal::Keys;
+pub use encryption::Keys;
 pub use search::{RestorePoint, Until, Wanted, find};
-pub use source::{Beginning, Source};
-pub use standing::own_backups;
+pub use source::{DataOrigin, Source};
+pub use protected_timelines::own_backups;
 pub use thread::on_thread;
-pub use time_index::{Moment, Moments, time_text, unix_time};
+pub use time_index::{Moment, TimeIndex, time_text, unix_time};
 pub use timeline::{Route, Target, Timeline};
 pub use unattended::{EmptyMachine, Unattended};
 pub use verify::{Verified, verify};

@@ -1,7 +1,6 @@
-//! Tells from its folder whether a cluster is running, and on which machines.
+//! Determines from a cluster's backup folder whether the cluster is running, and on which machines.
 //!
-//! A reader leaves a note, and a leader responds within [`HEARTBEAT`] seconds: with a manifest, or with a note of its own while it
-//! has no full backup. Both name the members. A reader that cannot write waits for the next manifest of an idle leader.
+//! A reader writes a request note, and a running leader responds within [`HEARTBEAT`] seconds with a *sign of life*: a new manifest, or a note of its own while it has no full backup. Both name the members. A reader that cannot write waits for the manifest that even an idle leader publishes periodically.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,12 +10,12 @@ use time_index::unix_time;
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog, RECHECK};
 use crate::error::Error;
-use crate::manifest::{Id, Member, Name, PUBLISHED, digest};
+use crate::manifest::{Id, Member, ManifestName, PUBLISHED, digest};
 use crate::search::HEARTBEAT;
 use crate::session::IDLE_HEARTBEAT;
 use crate::timeline::Timeline;
 
-/// The prefix of a leader's note. It begins with [`RECHECK`], so pruning removes it after a day.
+/// The prefix of a leader's response note. The prefix begins with [`RECHECK`], so pruning removes such a note after a day.
 const RUNNING: &str = "recheck-running-";
 
 impl Catalog {
@@ -29,7 +28,7 @@ impl Catalog {
         self.names.is_empty() || self.latest().any(|timeline| self.successor(&timeline).is_some())
     }
 
-    /// Within so many seconds from now, an idle leader would have published again.
+    /// The seconds from now within which an idle leader would publish its next manifest. Negative if that time has passed.
     pub(crate) fn idle_manifest_in(&self) -> i64 {
         self.latest().map(|timeline| timeline.last().time).max().unwrap_or(0) + IDLE_HEARTBEAT + HEARTBEAT
             - unix_time()
@@ -41,18 +40,18 @@ impl Catalog {
         self.names.iter().map(|name| &name.file).chain(notes).map(String::as_str).collect()
     }
 
-    /// The cause of a request for the next sign of life. It is new after each one, so a stopped cluster gets only one note.
-    pub(crate) fn cause_of_request(&self) -> String {
+    /// The name suffix of a note that requests the next sign of life. It changes with each sign of life, so a stopped cluster gets only one note.
+    pub(crate) fn request_suffix(&self) -> String {
         digest(String::from_iter(self.signs_of_life()).as_bytes())[..16].to_owned()
     }
 
-    /// How many notes ask the leader to respond.
+    /// The number of notes that request a response from the leader.
     pub(crate) fn requests(&self) -> usize {
         self.markers.keys().filter(|file| file.starts_with(RECHECK) && !file.starts_with(RUNNING)).count()
     }
 }
 
-/// Responds to so many requests, for a leader that cannot publish a manifest.
+/// Writes the response note of a leader that cannot publish a manifest. `requests` is the number of request notes that it has seen.
 pub(crate) async fn respond(
     archive: &Archive,
     writer: Id,
@@ -63,7 +62,7 @@ pub(crate) async fn respond(
     archive.objects.put(&format!("{PUBLISHED}/{RUNNING}{writer}-{requests}"), members).await
 }
 
-/// The members of each latest timeline, and of each leader's note, whose file `counts`.
+/// Returns the members that the latest timelines and the leaders' response notes name. Only files for which `counts` returns true are considered.
 pub(crate) async fn members(
     archive: &Archive,
     catalog: &Catalog,
@@ -78,8 +77,7 @@ pub(crate) async fn members(
     Ok(found)
 }
 
-/// Asks for a sign of life, unless the last leader has recorded its stop. Returns the folder's contents as soon as there is one.
-/// `on_wait` is called with the most seconds that this takes, if it has to wait.
+/// Requests a sign of life, unless the last leader has recorded its stop. Returns the folder's new contents as soon as a sign appears, or `None` if none does. Before a wait, `on_wait` is called with its longest duration in seconds.
 pub(crate) async fn await_sign(
     archive: &Archive,
     before: &Catalog,
@@ -89,30 +87,30 @@ pub(crate) async fn await_sign(
         return Ok(None);
     }
     let known = before.signs_of_life();
-    let unasked = before.idle_manifest_in().clamp(HEARTBEAT, IDLE_HEARTBEAT + HEARTBEAT);
-    ask(archive, &before.cause_of_request(), unasked, on_wait, |now| !now.signs_of_life().is_subset(&known))
+    let idle_wait = before.idle_manifest_in().clamp(HEARTBEAT, IDLE_HEARTBEAT + HEARTBEAT);
+    request_and_wait(archive, &before.request_suffix(), idle_wait, on_wait, |now| !now.signs_of_life().is_subset(&known))
         .await
 }
 
 /// Whether a manifest continues the timeline after `end` within the time that a running leader needs for that.
-pub(crate) async fn is_written_again(archive: &Archive, end: &Name) -> Result<bool, Error> {
+pub(crate) async fn is_written_again(archive: &Archive, end: &ManifestName) -> Result<bool, Error> {
     let continues = |now: &Catalog| {
         now.entries.iter().any(|entry| entry.name.timeline == end.timeline && entry.follows(end))
     };
     let cause = format!("{}-after-{}", end.writer, end.sequence);
-    Ok(ask(archive, &cause, HEARTBEAT, drop, continues).await?.is_some())
+    Ok(request_and_wait(archive, &cause, HEARTBEAT, drop, continues).await?.is_some())
 }
 
-/// A leader responds once to each `cause`. If the note cannot be written, this ends after `unasked` seconds.
-async fn ask(
+/// Writes a request note, and polls the folder until `has_responded`. A leader responds once to each `cause`. If the note cannot be written, the wait lasts `idle_wait` seconds.
+async fn request_and_wait(
     archive: &Archive,
     cause: &str,
-    unasked: i64,
+    idle_wait: i64,
     on_wait: impl FnOnce(i64),
     has_responded: impl Fn(&Catalog) -> bool,
 ) -> Result<Option<Catalog>, Error> {
-    let (mut is_asked, mut cache) = (archive.request_recheck(cause).await, Cache::new());
-    let mut left = if is_asked { HEARTBEAT } else { unasked };
+    let (mut is_requested, mut cache) = (archive.request_recheck(cause).await, Cache::new());
+    let mut left = if is_requested { HEARTBEAT } else { idle_wait };
     on_wait(left);
     while left > 0 {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -121,8 +119,8 @@ async fn ask(
             return Ok(Some(now));
         }
         left -= 1;
-        if !is_asked && left % HEARTBEAT == 0 && archive.request_recheck(cause).await {
-            (is_asked, left) = (true, HEARTBEAT);
+        if !is_requested && left % HEARTBEAT == 0 && archive.request_recheck(cause).await {
+            (is_requested, left) = (true, HEARTBEAT);
         }
     }
     Ok(None)

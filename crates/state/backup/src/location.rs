@@ -1,20 +1,20 @@
 //! Decides whether `--backup-url` leads to the cluster's backups.
 //!
-//! An unmounted share looks like an empty directory. So the leader leaves a *marker* in its location, an empty object with a random
-//! name, and puts that name into the replicated [`Record`]. A location without the marker is *away*, unless a fact shows that it
+//! An unmounted share looks like an empty directory. So the leader writes a *location marker* to its location, an empty object with a random
+//! name, and puts that name into the replicated [`Record`]. A location without the marker is *away*, unless there is evidence that it
 //! was emptied. The first matching row decides:
 //!
 //! | `--backup-url` | marker | directory | the leader |
 //! |---|---|---|---|
-//! | that of the source of this copy | | | writes nothing |
-//! | a first or another one | | | begins there |
+//! | the source cluster's, if this cluster is a copy | | | writes nothing |
+//! | not the recorded one, or none is recorded | | | begins there |
 //! | the recorded one | exists | | continues |
 //! | the recorded one | missing | a bucket, or on the recorded file system | begins anew, and reports the loss |
 //! | the recorded one | missing | on a file system that was mounted over the recorded one, with backups | continues these |
-//! | an inherited one | missing | on another file system at or below the recorded mount point | begins there |
+//! | the recorded one, inherited by a restore or a promotion | missing | on another file system at or below the recorded mount point | begins there |
 //! | the recorded one | missing | any other, or none | writes nothing |
 //!
-//! A share can go at any time, so each access to a directory also passes a [`Guard`].
+//! A share can be unmounted at any time, so a [`Guard`] also checks each access to a directory.
 
 use apply::backups::{Location, Record, Volume};
 use apply::{Cluster, Published};
@@ -27,7 +27,7 @@ use crate::planted::{Fault, is_planted};
 /// What a URL leads to at present.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// A bucket. Its responses are facts, since no other bucket can stand in for it.
+    /// A bucket. A missing object there is really missing, since a bucket cannot be unmounted.
     Bucket,
     /// A directory, with its file system if the operating system reports that.
     Directory(Option<Volume>),
@@ -43,26 +43,26 @@ impl Place {
 
 /// How a location relates to the record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Finding {
-    /// The record describes it.
+pub(crate) enum LocationStatus {
+    /// The location is the recorded one.
     Recorded,
-    /// The cluster may write there, once it has a marker of its own there.
+    /// The location is new to the cluster, which may use it after writing a marker of its own there.
     Unmarked,
     /// The earlier backups at the location are lost. The cluster may write there, once it has a new marker there.
     Emptied,
     /// The cluster has backups at this URL, but the URL does not lead to them now. The text is the evidence.
     Away(String),
-    /// It belongs to the cluster of which this one is a copy.
+    /// This cluster is a copy, and the location belongs to its source cluster.
     OfSource,
 }
 
-impl Finding {
-    /// Why no backups are written there.
+impl LocationStatus {
+    /// The error to report if the cluster must not write to the location.
     pub(crate) fn refusal(&self) -> Option<Error> {
         match self {
-            Finding::Recorded | Finding::Unmarked | Finding::Emptied => None,
-            Finding::Away(evidence) => Some(away(evidence)),
-            Finding::OfSource => Some(of_source()),
+            LocationStatus::Recorded | LocationStatus::Unmarked | LocationStatus::Emptied => None,
+            LocationStatus::Away(evidence) => Some(away(evidence)),
+            LocationStatus::OfSource => Some(of_source()),
         }
     }
 }
@@ -84,14 +84,14 @@ fn of_source() -> Error {
     )
 }
 
-/// Compares the location of `archive` with the record, and changes nothing. Also returns the place that it has found.
-pub(crate) async fn inspect(archive: &Archive, record: &Record) -> Result<(Finding, Place), Error> {
+/// Compares the location of `archive` with the record, and changes nothing. Also returns what the URL leads to.
+pub(crate) async fn inspect(archive: &Archive, record: &Record) -> Result<(LocationStatus, Place), Error> {
     let archive = archive.guarded(None);
     let place = archive.root.place().await?;
     let finding = match record.location.as_ref().filter(|location| location.url == archive.root.url()) {
         Some(recorded) => compare(&archive, recorded, record.is_location_inherited, &place).await?,
-        None if is_of_source(&archive, record).await? => Finding::OfSource,
-        None => Finding::Unmarked,
+        None if is_of_source(&archive, record).await? => LocationStatus::OfSource,
+        None => LocationStatus::Unmarked,
     };
     require_same(&archive, &place).await?;
     Ok((finding, place))
@@ -102,34 +102,34 @@ async fn compare(
     recorded: &Location,
     is_inherited: bool,
     place: &Place,
-) -> Result<Finding, Error> {
-    // A restored cluster may have another ID, and so another folder, than the one that has left the marker.
+) -> Result<LocationStatus, Error> {
+    // A restored cluster may have another ID, and so another folder, than the cluster that has written the marker.
     let is_own_marker = recorded.marker.starts_with(&cluster_folder(archive.cluster));
     if archive.root.exists(&recorded.marker).await? {
         // Backups that were copied to another file system get a new marker, which the old copy lacks.
         let is_same = is_own_marker && !is_inherited && place.volume() == recorded.volume.as_ref();
-        return Ok(if is_same { Finding::Recorded } else { Finding::Unmarked });
+        return Ok(if is_same { LocationStatus::Recorded } else { LocationStatus::Unmarked });
     }
-    let emptied = if is_own_marker { Finding::Emptied } else { Finding::Unmarked };
+    let emptied = if is_own_marker { LocationStatus::Emptied } else { LocationStatus::Unmarked };
     let (now, before) = match (place, &recorded.volume) {
         _ if is_planted(Fault::MissingMeansEmptied) => return Ok(emptied),
         (Place::Bucket, _) => return Ok(emptied),
-        (Place::Missing, _) => return Ok(Finding::Away("the directory does not exist".to_owned())),
+        (Place::Missing, _) => return Ok(LocationStatus::Away("the directory does not exist".to_owned())),
         (Place::Directory(Some(now)), Some(before)) => (now, before),
-        (Place::Directory(_), _) => return Ok(Finding::Away("the directory lacks them".to_owned())),
+        (Place::Directory(_), _) => return Ok(LocationStatus::Away("the directory lacks them".to_owned())),
     };
     let is_mounted_over = now.mount_point.len() > before.mount_point.len();
     Ok(if now.id == before.id {
         emptied
     } else if is_mounted_over && has_backups(archive).await? {
-        Finding::Unmarked
+        LocationStatus::Unmarked
     } else if is_inherited && now.mount_point.len() >= before.mount_point.len() {
         // A standby or a rebuilt machine has a share of its own. A bare mount point would be on a file system above the recorded one.
-        Finding::Unmarked
+        LocationStatus::Unmarked
     } else if now.mount_point == before.mount_point {
-        Finding::Away(format!("they were on another file system than the one at {}", now.mount_point))
+        LocationStatus::Away(format!("they were on another file system than the one at {}", now.mount_point))
     } else {
-        Finding::Away(format!(
+        LocationStatus::Away(format!(
             "they were on the file system at {}, but the directory is now on the one at {}",
             before.mount_point, now.mount_point
         ))
@@ -161,7 +161,7 @@ async fn require_same(archive: &Archive, place: &Place) -> Result<(), Error> {
     Err(Error::local("the directory of --backup-url was mounted or unmounted while it was checked"))
 }
 
-/// Writes a new marker at `place`, and creates the directory if that is missing. Earlier markers stay, since restored and copied
+/// Writes a new location marker at `place`, and creates the directory if that is missing. Earlier markers stay, since restored and copied
 /// clusters may have them in their records.
 pub(crate) async fn mark(archive: &Archive, place: &Place, unique: u64) -> Result<Location, Error> {
     let root = archive.guarded(None).root;

@@ -35,12 +35,12 @@ pub(crate) const FULLS: &str = "full";
 pub(crate) const LOGS: &str = "log";
 pub(crate) const MEMBERS: &str = "member";
 
-/// A member of the cluster that has written a backup.
+/// A member of the backed-up cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its name; empty until it has started.
+    /// The member's name; empty until it has started.
     pub name: String,
-    /// Where other members reach it.
+    /// The member's peer URLs.
     #[serde(rename = "peerURLs")]
     pub peer_urls: Vec<String>,
 }
@@ -54,12 +54,12 @@ impl From<&apply::Member> for Member {
 /// How an object is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stored {
-    /// Its bytes in the bucket.
+    /// The object's size in the bucket, after compression and encryption.
     pub size: u64,
-    /// The id of the key that encrypts it.
+    /// The ID of the key that encrypts the object.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// Whether it is compressed.
+    /// Whether the object is compressed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub zstd: bool,
     /// The SHA-256 of the encrypted bytes, by which the object can be checked without its key.
@@ -72,34 +72,34 @@ pub struct Stored {
 pub struct Full {
     /// The name of the object, below the cluster's folder.
     pub name: String,
-    /// The bytes of the snapshot.
+    /// The size of the snapshot in bytes.
     pub size: u64,
-    /// Their SHA-256, in hexadecimal digits.
+    /// The SHA-256 of the snapshot, in hexadecimal digits.
     pub sha256: String,
-    /// The last entry that is in it.
+    /// The index of the last entry that the snapshot contains.
     pub index: u64,
-    /// That entry's term.
+    /// The term of the last entry.
     pub term: u64,
-    /// Raft's configuration then, as etcd writes it.
+    /// The Raft configuration at the last entry, in etcd's encoding and in hexadecimal digits.
     #[serde(rename = "confState")]
     pub conf_state: String,
-    /// The revision then.
+    /// The revision of the snapshot.
     pub revision: i64,
-    /// Seconds since 1970.
+    /// When the snapshot was made, in seconds since 1970.
     pub time: i64,
-    /// The fingerprint of the log up to the last entry; empty if the log did not have it.
+    /// The fingerprint of the log up to the last entry; empty if the log no longer had those entries.
     #[serde(default)]
     pub entry: String,
-    /// Absent in older manifests: see `legacy`.
+    /// How the object is stored. Absent in the first release's manifests: see `legacy`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<Stored>,
-    /// Whether it was written because a member was found to differ. The retention deletes no other backup for it.
+    /// Whether the backup was written out of schedule, because a member with diverged data may have written the previous one. Such a backup does not count against the retention.
     #[serde(default, rename = "extra", skip_serializing_if = "std::ops::Not::not")]
     pub is_extra: bool,
 }
 
 impl Full {
-    /// Its state.
+    /// The state that the backup contains.
     pub fn moment(&self) -> Moment {
         Moment { time: self.time, index: self.index, revision: self.revision }
     }
@@ -110,30 +110,30 @@ impl Full {
 pub struct Part {
     /// The name of the object, below the cluster's folder.
     pub name: String,
-    /// The bytes of the increment.
+    /// The size of the increment in bytes.
     pub size: u64,
-    /// Their SHA-256, in hexadecimal digits.
+    /// The SHA-256 of the increment, in hexadecimal digits.
     pub sha256: String,
-    /// The first entry in it.
+    /// The index of the first entry.
     pub first: u64,
-    /// The last entry in it.
+    /// The index of the last entry.
     pub last: u64,
-    /// That entry's term.
+    /// The term of the last entry.
     pub term: u64,
-    /// The revision after it.
+    /// The revision after the last entry.
     pub revision: i64,
-    /// When that was current: seconds since 1970.
+    /// When the state after the last entry was current, in seconds since 1970.
     pub time: i64,
     /// The fingerprint of the log up to the last entry.
     #[serde(default)]
     pub entry: String,
-    /// Absent in older manifests: see `legacy`.
+    /// How the object is stored. Absent in the first release's manifests: see `legacy`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<Stored>,
-    /// The first and the last second of its spans, if it has any.
+    /// The first and the last second of the increment's spans, if it has any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub times: Option<(i64, i64)>,
-    /// A summary of its spans.
+    /// A summary of the increment's spans.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) periods: Vec<Period>,
 }
@@ -150,12 +150,12 @@ pub struct Manifest {
     pub(crate) format: u32,
     /// The cluster's id, in hexadecimal digits.
     pub cluster: String,
-    /// Orders timelines in listings, and beside older manifests: see `legacy`.
+    /// A number that grows with each new timeline. It orders timelines in listings, and relative to the first release's manifests: see `legacy`.
     #[serde(default)]
     pub history: u32,
-    /// The id of the member that wrote it.
+    /// The ID of the member that wrote the manifest.
     pub member: String,
-    /// The version of Cairn that wrote it.
+    /// The version of Cairn that wrote the manifest.
     pub version: String,
     /// Whether the full backup is encrypted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -164,13 +164,13 @@ pub struct Manifest {
     pub full: Full,
     /// The increments, in order and without gaps. The first may begin before the end of the full backup.
     pub log: Vec<Part>,
-    /// When the last state was current. The next increment takes these over.
+    /// The spans during which the last state was current. They move into the next increment.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) spans: Vec<Span>,
-    /// Where its timeline has branched from another one.
+    /// Where the manifest's timeline has branched from another one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<Parent>,
-    /// The timelines whose data its own has left out, although no operator chose that. Absent up to release 0.7.
+    /// The earlier timelines whose data this timeline lacks, although no operator chose to drop it. Absent up to release 0.7.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) unrestored: BTreeSet<Id>,
     /// The manifests that precede this one: those of each of these writers, up to that sequence number.
@@ -182,22 +182,22 @@ pub struct Manifest {
     /// Why the last restore drill has failed, if it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) drill_error: Option<String>,
-    /// The gaps that the leaders of its timeline have found, until they have aged out.
+    /// The gaps that the leaders of this timeline have found, until they have aged out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) gaps: Vec<Gap>,
-    /// True if its writer has stopped after it.
+    /// True if the writer has stopped after this manifest.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) closed: bool,
-    /// If its writer has taken over from one that may still run: from when on that one is expected to write again.
+    /// Set if the writer has replaced another writer that may still be running, in a source cluster. If that writer runs, it publishes again shortly after this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) displaced_at: Option<i64>,
     /// The seconds for which leaders have run in this timeline, by their monotonic clocks. Absent in older manifests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) uptime: Option<i64>,
-    /// The members when it was written. Absent in older manifests.
+    /// The cluster's members when the manifest was written. Absent in older manifests.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) members: Vec<Member>,
-    /// The retention of its writer. Absent up to release 0.7.
+    /// The retention that the writer applied. Absent up to release 0.7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) retention: Option<Retention>,
 }
@@ -236,7 +236,7 @@ impl Manifest {
         self.log.last().filter(|last| last.last > self.full.index)
     }
 
-    /// The last state that it has, and the last time at which that was known to be current.
+    /// The manifest's last state, with the last time at which that state was known to be current.
     pub fn end(&self) -> Moment {
         let end = self.last_part().map_or(self.full.moment(), Part::end);
         Moment { time: self.spans.last().map_or(end.time, |span| span.until.max(end.time)), ..end }
@@ -258,7 +258,7 @@ impl Manifest {
         std::iter::once((self.full.name.as_str(), self.full.stored.as_ref())).chain(parts)
     }
 
-    /// Returns its file name and its bytes.
+    /// Returns the manifest's file name and its bytes.
     pub(crate) fn encode(
         &mut self,
         timeline: Id,
@@ -297,9 +297,9 @@ impl Manifest {
     }
 }
 
-/// What the file name of a manifest says. It is known even if the manifest is damaged.
+/// The fields of a manifest's file name. They are known even if the manifest is damaged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Name {
+pub(crate) struct ManifestName {
     /// The name without a folder.
     pub(crate) file: String,
     pub(crate) history: u32,
@@ -308,7 +308,7 @@ pub(crate) struct Name {
     /// The last index.
     pub(crate) last: u64,
     pub(crate) timeline: Id,
-    /// One leader in one term.
+    /// The ID of the writer, which is one leader in one term.
     pub(crate) writer: Id,
     /// Orders the manifests of one writer.
     pub(crate) sequence: u64,
@@ -316,8 +316,8 @@ pub(crate) struct Name {
     pub(crate) is_legacy: bool,
 }
 
-impl Name {
-    pub(crate) fn parse(file: &str) -> Option<Name> {
+impl ManifestName {
+    pub(crate) fn parse(file: &str) -> Option<ManifestName> {
         let parts: Vec<&str> = file.strip_suffix(".json")?.split('-').collect();
         let [history, full, last, _term, identity @ .., _digest] = &parts[..] else { return None };
         let (history, full, last) = (history.parse::<u32>().ok()?, full.parse().ok()?, last.parse().ok()?);
@@ -329,25 +329,25 @@ impl Name {
             _ => return None,
         };
         let (file, is_legacy) = (file.to_owned(), identity.is_empty());
-        Some(Name { file, history, full, last, timeline, writer, sequence, is_legacy })
+        Some(ManifestName { file, history, full, last, timeline, writer, sequence, is_legacy })
     }
 
     pub(crate) fn path(&self) -> String {
         format!("{MANIFESTS}/{}", self.file)
     }
 
-    /// Its rank among the manifests of its writer.
+    /// The sort key among the manifests of one writer.
     pub(crate) fn rank(&self) -> (u64, u64) {
         (self.sequence, self.full)
     }
 
-    /// Manifests of one group replace each other.
+    /// The manifest's group. Within a group, each manifest replaces the earlier ones.
     pub(crate) fn group(&self) -> (Id, u64) {
         (self.writer, self.full)
     }
 }
 
-/// What the name of an increment says. It is known even if nothing lists the increment.
+/// The fields of an increment's name. They are known even if nothing lists the increment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct IncrementName {
     pub(crate) first: u64,
@@ -357,7 +357,7 @@ pub(crate) struct IncrementName {
     pub(crate) owner: Owner,
 }
 
-/// What an increment was written for.
+/// What lists an increment: a manifest or a tail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Owner {
     Manifest,
@@ -366,7 +366,7 @@ pub(crate) enum Owner {
 }
 
 impl IncrementName {
-    /// Returns the name below the cluster's folder. `unique` keeps it apart from those of other writers.
+    /// Returns the name below the cluster's folder. `unique` distinguishes it from those of other writers.
     pub(crate) fn encode(self, unique: u64) -> String {
         let IncrementName { first, last, term, owner } = self;
         let stem = format!("{LOGS}/{first:020}-{last:020}-{term:010}-{unique:016x}");

@@ -1,7 +1,6 @@
-//! Finds the members that do not share the leader's folder.
+//! Finds the members whose `--backup-url` does not lead to the leader's folder.
 //!
-//! Each member keeps an empty object there while it runs, and the leader reports those that have none. A member gets another folder
-//! by a restart, so both sides check soon after the term or the connections have changed, and less often the longer these last.
+//! Each running member *registers* by keeping an empty object in its folder, and the leader reports the members whose object it cannot see. A member's location changes only with a restart. So both sides check soon after the term or the connected peers have changed, and less often the longer those stay the same.
 
 use std::time::Duration;
 
@@ -11,18 +10,19 @@ use crate::manifest::MEMBERS;
 use crate::source::Source;
 use crate::writer::TICK;
 
-/// The first and the longest pause of a member. The leader's are twice as long, so a member checks between any two of its checks.
+/// The first and the longest pause between a member's checks. The leader's pauses are twice as long, so a member checks between any two checks of the leader.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(1_800));
 
 /// Pauses that double while the cluster stays the same.
 #[derive(Default)]
 struct Pauses {
     last: Duration,
+    /// The term and the connected peers when the pauses last began anew.
     cluster: (u64, Vec<u64>),
 }
 
 impl Pauses {
-    /// Waits for `factor` times the next pause. Returns false if a change has ended it.
+    /// Waits for `factor` times the next pause. Returns false if a change of the term or the peers has interrupted the wait.
     async fn wait(&mut self, source: &impl Source, factor: u32) -> bool {
         self.last = (2 * self.last).clamp(PAUSES.0, PAUSES.1);
         let end = source.elapsed() + factor * self.last;
@@ -38,6 +38,7 @@ impl Pauses {
     }
 }
 
+/// The name of the object by which a member registers.
 pub(crate) fn name(member: u64) -> String {
     format!("{MEMBERS}/{member:016x}")
 }
@@ -51,7 +52,7 @@ pub(crate) async fn register(source: &impl Source, archive: &Archive) {
     }
     loop {
         if archive.objects.get(&name).await.is_err() {
-            // The leader reports a failure.
+            // If this write fails, the leader reports the member as unregistered.
             let _ = archive.objects.put(&name, Vec::new()).await;
             // The write may have failed, so the next check comes soon.
             pauses.last = Duration::ZERO;
@@ -70,12 +71,11 @@ pub(crate) async fn unregister(source: &impl Source, archive: &Archive) {
     }
 }
 
-/// Reports the members that are missing before and after a pause, since one may be about to register. A new leader reports them
-/// at once if no other member has an object. Never returns.
+/// On the leader, reports the members that are unregistered both before and after a pause, since a member may be about to register. A new leader reports them at once if no other member is registered. Never returns.
 pub(crate) async fn check(source: &impl Source, archive: &Archive, control: &Control) {
     let (mut pauses, mut suspects, mut checked_term) = (Pauses::default(), Vec::new(), None);
     loop {
-        // A folder that fails for the leader says nothing about the others.
+        // While the leader cannot write to the folder, missing registrations prove nothing about the other members.
         let (status, term) = (control.status(), source.leading_term());
         let is_writing = status.timeline.is_some() && status.failures == 0;
         let Some((missing, is_alone)) = (if is_writing { collect(source, archive).await } else { None })
@@ -98,7 +98,7 @@ pub(crate) async fn check(source: &impl Source, archive: &Archive, control: &Con
             );
         }
         if !unregistered.is_empty() {
-            // The report must end soon after its cause.
+            // Short pauses clear the report soon after the member has registered.
             pauses.last = pauses.last.min(2 * PAUSES.0);
         }
         control.state.lock().status.unregistered.clone_from(&unregistered);
@@ -106,8 +106,7 @@ pub(crate) async fn check(source: &impl Source, archive: &Archive, control: &Con
     }
 }
 
-/// Returns the connected members that lack an object, and whether only this member has one.
-/// None if it cannot check any.
+/// Returns the connected members that are not registered, and whether this member is the only registered one. Returns `None` if no peer is connected or the listing fails.
 async fn collect(source: &impl Source, archive: &Archive) -> Option<(Vec<u64>, bool)> {
     let peers = Some(source.peers()).filter(|peers| !peers.is_empty())?;
     let listed = archive.objects.list(MEMBERS).await.ok()?;

@@ -2,7 +2,9 @@
 //!
 //! A write succeeds only if the object then holds exactly the given bytes. A status that is open to interpretation, such as
 //! 409, never counts as success. Optional features of a bucket (conditional writes, bulk deletes) are used until the bucket
-//! rejects them. Uploads get a checksum header once the bucket asks for one.
+//! rejects them. Uploads get a checksum header once the bucket requires one.
+//!
+//! "The library" in this module and its submodules is the crate `object_store`.
 
 mod aws_container;
 mod aws_profile;
@@ -50,13 +52,13 @@ const SMALLEST_PART: u64 = 5 << 20;
 /// The largest object that is uploaded in one request.
 const LARGEST_WHOLE: u64 = 8 << 20;
 
-/// The parts of an upload that are in memory. One uses the link while the other is produced or awaits its response.
+/// How many parts of a multipart upload are in memory. One is sent while the other is produced or awaits its response.
 const PARTS_IN_FLIGHT: usize = 2;
 
 /// The folder with the ids of uploads under way.
 const UPLOADS: &str = "upload";
 
-const BEGINS: &str = "a backup URL must begin with file://, s3://, gs:// or az://, as in \
+const INVALID_SCHEME: &str = "a backup URL must begin with file://, s3://, gs:// or az://, as in \
                       file:///srv/backups or s3://bucket/path";
 
 /// How often a write is attempted when the bucket reports a conflict with an object that does not exist.
@@ -71,16 +73,16 @@ pub struct Objects {
     store: Arc<dyn ObjectStore>,
     /// Multipart uploads, if the store has them.
     parts: Option<Arc<dyn MultipartStore>>,
-    /// The same bucket without bulk deletes, if `store` uses them.
+    /// A client of the same bucket that deletes objects one by one, if `store` uses bulk deletes.
     single_deletes: Option<Arc<SingleDeletes>>,
-    /// The same bucket with a checksum header on each upload.
+    /// A client of the same bucket that adds a checksum header to each upload.
     checksummed: Option<Arc<AmazonS3>>,
     rejected: Arc<Rejected>,
-    /// The folder in a file system.
+    /// The path of the folder, if it is in a file system.
     dir: Option<PathBuf>,
     prefix: Path,
     url: Arc<Url>,
-    /// Set for a running member: see `location`.
+    /// Checks each access against the cluster's record. Only a running member has a guard: see `location`.
     guard: Option<Guard>,
     warnings: Arc<[String]>,
 }
@@ -130,7 +132,7 @@ impl Objects {
     /// `az://container/path?account_name=…`. Credentials and proxies come from the environment. No connection is made yet.
     ///
     /// # Errors
-    /// The URL is invalid, or a file that it or the environment names.
+    /// The URL is invalid, or so is a file that the URL or the environment names.
     pub fn open(url: &str, tls: &tls::Client) -> Result<Objects, Error> {
         Objects::open_in(url, tls, &Environment::of_process())
     }
@@ -139,7 +141,7 @@ impl Objects {
         let url = url.trim_end_matches(['\r', '\n']);
         let about = |why: &str| format!("{}: {why}", api::secrets::place(url));
         let mut warnings = Vec::new();
-        // Dropping the comment would lose sight of the backups that were written with it.
+        // The comment stays part of the URL, because earlier backups may have been written to the path that includes it.
         if url.contains(" #") || url.contains("\t#") {
             warnings.push(
                 "the backup URL contains a # comment, which is treated as part of the URL; in an \
@@ -158,7 +160,7 @@ impl Objects {
         environment: &Environment,
         warnings: &mut Vec<String>,
     ) -> Result<Objects, String> {
-        let (scheme, rest) = url.split_once("://").ok_or(BEGINS)?;
+        let (scheme, rest) = url.split_once("://").ok_or(INVALID_SCHEME)?;
         let service = match scheme {
             "file" if rest.starts_with('/') => {
                 let dir = PathBuf::from(rest);
@@ -177,7 +179,7 @@ impl Objects {
             "s3" => Service::S3,
             "gs" => Service::Google,
             "az" => Service::Azure,
-            _ => return Err(BEGINS.to_owned()),
+            _ => return Err(INVALID_SCHEME.to_owned()),
         };
         let (mut place, query) = rest.split_once('?').unwrap_or((rest, ""));
         if let Some((user, after)) = place.rsplit_once('@')
@@ -202,7 +204,7 @@ impl Objects {
         Ok(Objects { parts: Some(parts), single_deletes, checksummed, prefix, url, ..Objects::of(store) })
     }
 
-    /// The settings that do not do what they say, for the caller to print or log. They contain no secret.
+    /// Warnings about settings that are ignored or probably misread, for the caller to print or log. They contain no secret.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
@@ -224,7 +226,7 @@ impl Objects {
         }
     }
 
-    /// The folder below this one.
+    /// The subfolder `name`.
     pub(crate) fn folder(&self, name: &str) -> Objects {
         Objects { prefix: self.path(name), dir: self.dir.as_ref().map(|dir| dir.join(name)), ..self.clone() }
     }
@@ -241,12 +243,12 @@ impl Objects {
         Objects { url, ..self }
     }
 
-    /// The same folder with another guard, or with none.
+    /// Returns a handle whose accesses `guard` checks, or an unchecked handle for `None`.
     pub(crate) fn guarded(&self, guard: Option<Guard>) -> Objects {
         Objects { guard, ..self.clone() }
     }
 
-    /// Identifies the URL in the cluster's record.
+    /// The hash that identifies the URL in the cluster's record.
     pub(crate) fn url(&self) -> &str {
         &self.url.id
     }
@@ -331,7 +333,7 @@ impl Objects {
         written.map_err(Error::store("write", name))
     }
 
-    /// The client for uploads, if they need a checksum. A leader learns that from the small objects that precede any large one.
+    /// The client for uploads, if they need a checksum. A leader finds that out when it writes a small object, which precedes any large one.
     fn checksummed(&self) -> Option<&AmazonS3> {
         self.checksummed.as_deref().filter(|_| self.rejected.uploads_without_checksum.load(Ordering::Relaxed))
     }
@@ -356,7 +358,7 @@ impl Objects {
                 }
                 Err(error) => return Err(error),
             };
-            // The library reports 409 like 412, although S3 has written nothing then. Only the object itself is proof.
+            // The library returns the same error for status 409 as for 412, although S3 has written nothing after a 409. So the object is read back.
             match async { self.store.get(path).await?.bytes().await }.await {
                 Ok(found) if found == bytes => return Ok(()),
                 Ok(_) => return overwrite().await,
@@ -389,14 +391,14 @@ impl Objects {
                 self.put_parts(parts, usize::try_from(part_bytes(size)).map_err(Error::local)?, content).await
             }
             _ => {
-                // Asking for one more byte waits for the producer to finish or fail.
+                // Requesting one byte more than `size` waits until the producer has finished or failed.
                 let whole = content.next_part(usize::try_from(size + 1).map_err(Error::local)?).await?;
                 self.put(name, whole.unwrap_or_default().into()).await
             }
         }
     }
 
-    /// A multipart upload. Its id is stored first, so that a later leader can abort it if this one dies.
+    /// Uploads `content` in parts of `part` bytes. The upload's ID is stored first, so that a later leader can abort the upload if this leader dies.
     async fn put_parts(
         &self,
         store: &dyn MultipartStore,
@@ -405,8 +407,8 @@ impl Objects {
     ) -> Result<(), Error> {
         let name = content.name;
         let path = self.path(name);
-        let words = || Error::store("write", name);
-        let id = store.create_multipart(&path).await.map_err(words())?;
+        let to_error = || Error::store("write", name);
+        let id = store.create_multipart(&path).await.map_err(to_error())?;
         let note = format!("{UPLOADS}/{}", name.replace('/', "_"));
         let written = async {
             self.put(&note, id.clone().into_bytes()).await?;
@@ -418,7 +420,7 @@ impl Objects {
                         attempts += 1;
                         match store.put_part(path, id, number, bytes.clone().into()).await {
                             Err(StoreError::Generic { .. }) if attempts < PART_ATTEMPTS => {}
-                            sent => return sent.map_err(words()),
+                            sent => return sent.map_err(to_error()),
                         }
                     }
                 };
@@ -426,17 +428,16 @@ impl Objects {
                 Ok::<_, Error>(next.map(|bytes| (upload(bytes), (content, number + 1))))
             });
             let done = uploads.try_buffered(PARTS_IN_FLIGHT).try_collect().await?;
-            store.complete_multipart(path, id, done).await.map(drop).map_err(words())
+            store.complete_multipart(path, id, done).await.map(drop).map_err(to_error())
         };
         let written = written.await;
-        if written.is_ok() || is_ended(store, &path, &id).await {
+        if written.is_ok() || abort_upload(store, &path, &id).await {
             let _ = self.delete(&note).await;
         }
         written
     }
 
-    /// Aborts the uploads whose writer has ended. A lock shows that for a file. A bucket has no locks, so an upload there must have
-    /// begun `before` this time of the bucket's clock.
+    /// Aborts the uploads whose writer has exited. In a directory, a file lock shows that. A bucket has no locks, so uploads are aborted there if they began before the time `before`, by the bucket's clock.
     pub(crate) async fn end_stale_uploads(&self, before: i64) -> Result<(), Error> {
         self.require_writable().await?;
         if let Some(dir) = self.dir.clone() {
@@ -453,7 +454,7 @@ impl Objects {
                 Err(error) => return Err(error),
             };
             let name = note.name.rsplit('/').next().unwrap_or_default().replace('_', "/");
-            if is_ended(&**parts, &self.path(&name), &id).await {
+            if abort_upload(&**parts, &self.path(&name), &id).await {
                 let _ = self.delete(&note.name).await;
             }
         }
@@ -479,19 +480,19 @@ impl Objects {
         mut take: impl AsyncFnMut(Bytes) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let (path, mut received, mut first) = (self.path(name), 0, None);
-        let words = || Error::store("read", name);
+        let to_error = || Error::store("read", name);
         loop {
             let (from, range) = (received, (received > 0).then_some(GetRange::Offset(received)));
             let found = self.store.get_opts(&path, GetOptions { range, ..GetOptions::default() }).await;
             if found.is_err() {
-                // An object of a share that is away is not missing.
+                // If the share is unmounted, report that instead of a missing object.
                 self.require_marker().await?;
             }
-            let found = found.map_err(words())?;
+            let found = found.map_err(to_error())?;
             let (size, tag) = (found.meta.size, found.meta.e_tag.clone());
             if *first.get_or_insert_with(|| (size, tag.clone())) != (size, tag) {
                 let source = "the object was replaced during the download".into();
-                return Err(words()(StoreError::Precondition { path: path.to_string(), source }));
+                return Err(to_error()(StoreError::Precondition { path: path.to_string(), source }));
             }
             let mut pieces = match found.payload {
                 GetResultPayload::File(file, _) if from == 0 => file_pieces(file).boxed(),
@@ -505,7 +506,7 @@ impl Objects {
                         take(piece).await?;
                     }
                     Some(Err(_)) if from < received && received < size => break,
-                    Some(Err(error)) => return Err(words()(error)),
+                    Some(Err(error)) => return Err(to_error()(error)),
                 }
             }
         }
@@ -516,7 +517,7 @@ impl Objects {
         self.list_after(folder, "").await
     }
 
-    /// Those of them whose names within the folder sort after `after`.
+    /// The objects in a folder whose names within it sort after `after`, in order.
     pub(crate) async fn list_after(&self, folder: &str, after: &str) -> Result<Vec<Object>, Error> {
         // The listing counts only if the share was there before and after it.
         self.require_marker().await?;
@@ -566,12 +567,12 @@ impl Objects {
     /// The folders in this one.
     pub(crate) async fn folders(&self) -> Result<Vec<String>, Error> {
         if let Some(dir) = &self.dir {
-            let words = |error| Error::Local(format!("cannot read {}: {error}", dir.display()));
+            let to_error = |error| Error::Local(format!("cannot read {}: {error}", dir.display()));
             let dir = dir.clone();
             let found = on_disk_thread(move || folder::entries(&dir, ""))
                 .await
                 .map_err(Error::local)?
-                .map_err(words)?;
+                .map_err(to_error)?;
             return Ok(found.into_iter().filter(|(_, entry)| entry.is_dir()).map(|(name, _)| name).collect());
         }
         let found = match self.store.list_with_delimiter(Some(&self.prefix)).await {
@@ -647,7 +648,7 @@ async fn delete_paths(store: &dyn ObjectStore, paths: Vec<Path>) -> (BTreeSet<Pa
     (removed, refused)
 }
 
-/// As [`delete_paths`], for the files below `dir`. The library would not give way.
+/// Removes files below `dir`, with the result of [`delete_paths`]. The library's own deletion is not paced.
 async fn delete_files(dir: PathBuf, paths: Vec<Path>) -> (BTreeSet<Path>, Option<StoreError>) {
     let deleting = on_disk_thread(move || {
         let (files, disk) = (LocalFileSystem::new(), Disk::at(&dir));
@@ -665,7 +666,7 @@ async fn delete_files(dir: PathBuf, paths: Vec<Path>) -> (BTreeSet<Path>, Option
     (removed.into_iter().chain(gone).collect(), refused)
 }
 
-/// As [`delete_paths`], with one request for each.
+/// Removes objects with one request each, and returns the same as [`delete_paths`].
 async fn delete_singly(single: &SingleDeletes, paths: Vec<Path>) -> (BTreeSet<Path>, Option<StoreError>) {
     let blobs = match single {
         SingleDeletes::Store(store) => return delete_paths(&**store, paths).await,
@@ -708,7 +709,7 @@ async fn put_file(
         .map_err(folder_error)
 }
 
-/// Reads a file in steps. The library would change threads for every 8 KiB, and not give way.
+/// Reads a file in paced steps. The library's own reader is not paced, and changes threads for every 8 KiB.
 fn file_pieces(file: File) -> impl Stream<Item = Result<Bytes, StoreError>> {
     let steps = stream::try_unfold((Disk::of(&file), file), |(disk, file)| async {
         let (step, open) = on_disk_thread(move || (folder::read_step(&file, &disk), (disk, file))).await?;
@@ -730,18 +731,18 @@ fn on_disk_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     })
 }
 
-/// Aborts a multipart upload. False if the store may still have it, so that its id is needed again.
-async fn is_ended(store: &dyn MultipartStore, path: &Path, id: &str) -> bool {
+/// Aborts a multipart upload. Returns false if the store may still have the upload, so that its ID must be kept for a retry.
+async fn abort_upload(store: &dyn MultipartStore, path: &Path, id: &str) -> bool {
     matches!(store.abort_multipart(path, &id.to_owned()).await, Ok(()) | Err(StoreError::NotFound { .. }))
 }
 
 /// An object in a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Object {
-    /// Its name below the folder that was asked.
+    /// The object's name, relative to the [`Objects`] that has listed it.
     pub(crate) name: String,
     pub(crate) size: u64,
-    /// Seconds since 1970.
+    /// When the object was last written, in seconds since 1970.
     pub(crate) written: i64,
 }
 

@@ -1,4 +1,4 @@
-//! What a replay shows of each revision.
+//! Lets `cairn log` and `cairn undo` observe each revision while backups are replayed.
 
 use api::cairnpb::{Author, LogEntry};
 use api::etcdserverpb::InternalRaftRequest;
@@ -12,16 +12,16 @@ use time_index::Moment;
 use crate::error::Error;
 use crate::manifest::Part;
 
-/// Follows a replay. An error of any function ends it.
+/// Receives the revisions of a replay. An error from any method aborts the replay.
 #[allow(clippy::missing_errors_doc)]
 pub trait Observer {
-    /// Gets the state of the full backup.
+    /// Called first, with the state of the full backup.
     fn begin(&mut self, state: &Shared) -> Result<(), Error>;
 
-    /// Gets each revision, once the store has it.
+    /// Called for each revision, once the store has it.
     fn written(&mut self, store: &Store, written: Written<'_>) -> Result<(), Error>;
 
-    /// Gets the last chance to read the revisions so far.
+    /// Called before an entry that may compact the store, while the earlier revisions can still be read.
     fn before_compaction(&mut self, _store: &Store) -> Result<(), Error> {
         Ok(())
     }
@@ -29,19 +29,19 @@ pub trait Observer {
 
 /// A revision that an entry has created.
 pub struct Written<'a> {
-    /// Its number.
+    /// The revision's number.
     pub revision: i64,
-    /// Its puts and deletions.
+    /// The revision's puts and deletions.
     pub events: &'a Events,
-    /// When the leader first saw it, in seconds since 1970.
+    /// When the leader first saw the revision, in seconds since 1970.
     pub time: i64,
     entry: &'a Entry,
-    /// False for the expiry of a lease.
+    /// Whether a client has requested the entry. False for the expiry of a lease.
     is_requested: bool,
 }
 
 impl<'a> Written<'a> {
-    /// None if the entry has changed no key. `moments` are those of the increment `part`.
+    /// Returns the revision that `entry` has created, or `None` if it has changed no key. `moments` are the time samples of the increment `part`.
     pub(crate) fn of(
         entry: &'a Entry,
         applied: &'a Applied,
@@ -54,7 +54,7 @@ impl<'a> Written<'a> {
         Some(Written { revision: *revision, events, time, entry, is_requested: applied.id != 0 })
     }
 
-    /// What no store knows about it: its time, its user, and the lease whose end it is.
+    /// The revision's metadata that the store does not keep: its time, its user, and the lease whose revocation or expiry has caused it.
     pub fn circumstances(&self) -> LogEntry {
         let request = request(self.entry);
         let user = request.header.map(|header| header.username).filter(|user| !user.is_empty());
@@ -69,14 +69,14 @@ impl<'a> Written<'a> {
     }
 }
 
-/// False for the entries that write keys.
+/// Whether an entry may be a compaction. Puts, deletions and transactions are not.
 pub(crate) fn may_compact(entry: &Entry) -> bool {
     let writes =
         |one: InternalRaftRequest| one.put.is_some() || one.delete_range.is_some() || one.txn.is_some();
     !raft_request::is_simple_write(&entry.data) && !writes(request(entry))
 }
 
-/// Copies no values.
+/// Decodes the request of an entry without copying its values.
 fn request(entry: &Entry) -> InternalRaftRequest {
     raft_request::decode(Bytes::from_owner(entry.data.clone())).unwrap_or_default()
 }

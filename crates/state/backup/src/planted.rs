@@ -1,4 +1,4 @@
-//! Faults that a test can plant, to show that the model finds them. Outside this crate's tests they do not exist.
+//! Deliberate bugs that a test can enable, to show that the seeded tests in `tests/` find them. Outside this crate's tests, none can be enabled.
 
 /// A way to break one of the crate's properties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,9 +11,9 @@ pub(crate) enum Fault {
     IgnoresRestoredState,
     /// After a key change, increments continue the old full backup and are reported as restorable.
     KeepsChainAfterKeyChange,
-    /// Of two timelines that are both written, the one that began last wins the restore.
+    /// Of two timelines that are written at the same time, a restore selects the one that began last.
     LastLifeWins,
-    /// The manifest with the highest sequence number wins the restore, even if its writer has lost its leadership.
+    /// A restore selects the manifest with the highest sequence number, even if its writer has lost its leadership.
     HighestCounterWins,
     /// A damaged manifest is skipped.
     SkipsDamagedManifest,
@@ -29,21 +29,21 @@ pub(crate) enum Fault {
     GetsValuesAsText,
     /// An unattended restore begins an empty cluster wherever it sees no backups.
     TrustsEmptyFolder,
-    /// It takes a cluster that writes no backups for lost.
+    /// An unattended restore treats a running cluster as lost if that writes no backups.
     TrustsSilentWriter,
-    /// It restores a cluster of other machines as soon as that stops.
+    /// An unattended restore recreates a cluster that it has seen on other machines as soon as that cluster stops.
     ForgetsRunningCluster,
     /// A stopping member saves its last writes only if it has a manifest of its own.
     OnlyLeaderSaves,
     /// An unattended restore waits for the manifest of a dead leader's last increment.
     AwaitsDeadLeader,
-    /// A stopping member takes any manifest with a higher index and revision for its cluster's.
+    /// A stopping member treats any manifest with a higher index and revision as its own cluster's.
     TrustsAnyLaterManifest,
     /// A member without a key writes clear text into encrypted backups.
     ForgetsEncryption,
     /// A leader without a retention prunes by the default.
     ForgetsRetention,
-    /// A restore takes the latest timeline, although that began without the data of an earlier one.
+    /// A restore selects the latest timeline, although that timeline began without the data of an earlier one.
     RestoresEmptyStart,
     /// A location without the cluster's marker counts as emptied.
     MissingMeansEmptied,
@@ -51,15 +51,15 @@ pub(crate) enum Fault {
     WritesUnguarded,
     /// A poll checks only the leader's newest marker, and not its objects.
     PollsOnlyMarker,
-    /// A new leader does not take over the gaps of its predecessor.
+    /// A new leader forgets the gaps that the previous leader has recorded.
     ForgetsGaps,
     /// A leader reads no entries from the WAL of other members.
     ReadsOnlyOwnLog,
-    /// A late manifest that the log is too short to compare counts as that of another cluster.
+    /// A late manifest is attributed to another cluster if the log no longer has the entries to compare it with.
     UnknownMeansRival,
     /// A copy writes to the location of its source.
     CopyWritesToSource,
-    /// A member heeds only the backups at its own URL, and not the cluster's record.
+    /// A member derives the protection only from the backups at its own URL, and ignores the cluster's record.
     IgnoresRecordedPolicy,
 }
 

@@ -1,4 +1,4 @@
-//! Tells a cluster that has begun empty of the backups that were there before it.
+//! Warns a cluster that has started empty if its `--backup-url` has older backups, whose data the operator may have meant to restore.
 
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog};
@@ -6,22 +6,22 @@ use crate::error::Error;
 use crate::liveness::await_sign;
 use crate::manifest::Id;
 use crate::objects::Objects;
-use crate::seal::Keys;
+use crate::encryption::Keys;
 use crate::search::HEARTBEAT;
 use crate::{Moment, time_text};
 
 /// Older backups whose data a cluster lacks.
 #[derive(Clone, Debug)]
 pub struct Unrestored {
-    /// What they have, and the ways on.
+    /// The message for the operator: where the older backups end, and how to restore or dismiss them.
     pub text: String,
-    /// Whether they are known to be the cluster's own, and to be left out by accident.
+    /// Whether the backups are known to be this cluster's own, and to have been omitted by accident.
     pub is_own: bool,
 }
 
-/// What the timeline `own` of `cluster` has recorded as left out. If it [`is_unchosen`](crate::Beginning::is_unchosen), also the last
-/// timeline that had ended before it, unless it continues that one. Revisions show that: a timeline that only follows a gap begins at
-/// no lower revision than its predecessor's last.
+/// Returns older backups whose data the timeline `own` of `cluster` lacks.
+///
+/// These are the first timeline that the manifests of `own` record as unrestored. If they record none, and no operator chose the empty start ([`is_unchosen`](crate::Beginning::is_unchosen)), they are the last timeline that ended before `own` began, provided that it ended at a higher revision. A timeline that continues another one after a gap never begins at a lower revision.
 ///
 /// # Errors
 /// The bucket failed.
@@ -34,16 +34,16 @@ pub async fn unrestored(
     let load = async |archive: &Archive| Catalog::of_manifests(archive, &mut Cache::new()).await;
     let catalog = load(&Archive::of(root, cluster, Keys::default())).await?;
     let timelines = catalog.timelines();
-    let Some(founded) = timelines.iter().find(|one| one.id == own) else { return Ok(None) };
-    if let Some(older) = founded.left_out(&timelines).first() {
+    let Some(own_timeline) = timelines.iter().find(|one| one.id == own) else { return Ok(None) };
+    if let Some(older) = own_timeline.left_out(&timelines).first() {
         return Ok(Some(describe(older.id, older.last(), true, None)));
     }
-    if !is_unchosen || founded.newest().parent.is_some() {
+    if !is_unchosen || own_timeline.newest().parent.is_some() {
         return Ok(None);
     }
-    let (begin, _) = founded.extent();
-    // Once its first backup is pruned, a neighbour that has stopped since would look like a predecessor.
-    let knows_beginning = founded.manifests().next().is_some_and(|first| {
+    let (begin, _) = own_timeline.extent();
+    // `begin` is the true beginning of `own` only while its first backup exists. Afterwards, an unrelated cluster that has stopped in the meantime would look like a predecessor.
+    let knows_beginning = own_timeline.manifests().next().is_some_and(|first| {
         first.uptime.is_some_and(|uptime| uptime <= first.end().time - begin.time + HEARTBEAT)
     });
     let mut older = Vec::new();
@@ -58,7 +58,7 @@ pub async fn unrestored(
             || timelines.iter().any(|one| one.last().time > begin.time)
             || await_sign(&archive, catalog, drop).await?.is_some()
         {
-            // That cluster only shares the URL.
+            // The other cluster may have run at the same time as this one, and so only shares the URL.
             continue;
         }
         let ahead = timelines.into_iter().filter(|one| one.last().revision > begin.revision);
@@ -66,14 +66,14 @@ pub async fn unrestored(
     }
     let last = older.into_iter().max_by_key(|(_, one)| one.last().time).filter(|(_, one)| !one.is_retired);
     Ok(last.map(|(other, one)| {
-        let is_own = other != cluster && one.has_one_of(&founded.newest().members);
+        let is_own = other != cluster && one.has_one_of(&own_timeline.newest().members);
         describe(one.id, one.last(), is_own, (other != cluster && !is_own).then_some(other))
     }))
 }
 
-/// `stranger` is the ID of a cluster that may only share the URL.
-fn describe(id: Id, end: Moment, is_own: bool, stranger: Option<u64>) -> Unrestored {
-    let dismiss = match stranger {
+/// Builds the message about the timeline `id`. `unrelated_cluster` is the ID of its cluster, if that cluster may only share the URL.
+fn describe(id: Id, end: Moment, is_own: bool, unrelated_cluster: Option<u64>) -> Unrestored {
+    let dismiss = match unrelated_cluster {
         None => format!("run `cairn backup retire {id}`"),
         Some(other) => format!("move the directory {other:016x} out of the backup location"),
     };

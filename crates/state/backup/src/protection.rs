@@ -1,16 +1,14 @@
-//! Keeps a missing setting from lowering the protection of the backups.
+//! Keeps a member that lacks a flag from lowering the *protection* of the backups, which is their encryption and their retention.
 //!
-//! Any member can become the leader, also a rebuilt machine that lacks a flag, a promoted standby, or a member of a restored
-//! cluster. So a flag that is given decides, and one that is missing is looked up in the cluster's [`Record`] and in the newest
-//! backups:
+//! Any member can become the leader, including a rebuilt machine that lacks a flag, a promoted standby, or a member of a restored cluster. A flag that is set applies. For a missing flag, the member consults the cluster's [`Record`], the other members' flags and the newest backups:
 //!
 //! | missing | the member |
 //! |---|---|
 //! | `--backup-retention` | keeps all that the record, the flag of any member, or the newest backups keep |
-//! | `--backup-key-file` | writes no data if any of these is encrypted or has a key |
+//! | `--backup-key-file` | writes no data if the record or the newest backups are encrypted, or another member has a key |
 //!
-//! `--backup-key-file=none` ends the encryption only once all members have started with it, so one stale machine leaks nothing.
-//! A key cannot be inherited, so such a leader passes the leadership on (`controllers/leadership/placement.rs`).
+//! `--backup-key-file=none` ends the encryption only once all members have started with it, so one machine with outdated flags writes no clear text.
+//! A key cannot be inherited, so a leader that lacks it transfers the leadership (`controllers/leadership/placement.rs`).
 
 use apply::backups::{Flags, KeyFlag, Policy, Record};
 use serde::{Deserialize, Serialize};
@@ -21,11 +19,11 @@ use crate::error::Error;
 use crate::manifest::{Manifest, Parent};
 use crate::planted::{Fault, is_planted};
 use crate::retention::Retention;
-use crate::seal::Keys;
-use crate::source::{Beginning, Source};
+use crate::encryption::Keys;
+use crate::source::{DataOrigin, Source};
 use crate::timeline::Timeline;
 
-/// What the flags of a member or the manifests of a timeline ask of a member that lacks these flags.
+/// The encryption and the retention that a member's flags or a timeline's manifests specify. A member that lacks those flags must keep to them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Protection {
     /// True if the backups are encrypted, or the member has a key to encrypt them.
@@ -59,7 +57,7 @@ impl Protection {
         }
     }
 
-    /// That of these timelines together. None if there are none.
+    /// The strictest protection of `timelines`, or `None` if there are no timelines.
     pub(crate) fn of_timelines<'a>(timelines: impl Iterator<Item = &'a Timeline>) -> Option<Protection> {
         let of = |one: &Timeline| Protection {
             has_key_file: one.newest().is_encrypted(),
@@ -68,11 +66,10 @@ impl Protection {
         timelines.map(of).reduce(Protection::union)
     }
 
-    /// That of the cluster from which this one was restored, if the same URL has it under another cluster ID. A snapshot file does not
-    /// name that cluster, so it needs a key if any cluster at the URL has one.
-    pub(crate) async fn of_original(
+    /// The protection of the cluster from which this one was restored, if the same URL has its backups under another cluster ID. A snapshot file does not name its source cluster. So a cluster that was restored from a file needs a key if any cluster at the URL is encrypted.
+    pub(crate) async fn of_source_cluster(
         archive: &Archive,
-        beginning: Beginning,
+        beginning: DataOrigin,
     ) -> Result<Option<Protection>, Error> {
         if !beginning.is_restored && beginning.parent.is_none() {
             return Ok(None);
@@ -97,7 +94,7 @@ impl Protection {
 }
 
 impl Manifest {
-    /// Whether it lists an encrypted object.
+    /// Whether the manifest lists an encrypted object.
     pub(crate) fn is_encrypted(&self) -> bool {
         self.encrypted || self.objects().any(|(_, stored)| stored.is_some_and(|stored| stored.key.is_some()))
     }
@@ -110,7 +107,7 @@ impl Timeline {
     }
 }
 
-/// The record of the cluster, and the flags of its present members. Those of a member are none until it has reported them.
+/// Returns the cluster's record, and the backup flags of each current member, which are `None` until that member has reported them.
 fn recorded(source: &impl Source) -> (Record, Vec<Option<Flags>>) {
     let mut record = source.cluster().get().backups.clone();
     if is_planted(Fault::IgnoresRecordedPolicy) {
@@ -120,7 +117,7 @@ fn recorded(source: &impl Source) -> (Record, Vec<Option<Flags>>) {
     (record, members)
 }
 
-/// Checks that this member may write data. `is_encrypted` describes the backups that it would continue or replace.
+/// Fails if the backups must be encrypted and this member has no key. `is_encrypted` describes the backups that the member would continue or replace.
 pub(crate) fn require_key(source: &impl Source, keys: &Keys, is_encrypted: bool) -> Result<(), Error> {
     if keys.encrypts() || is_planted(Fault::ForgetsEncryption) {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Which proxy a request uses. The variables mean what they mean to Go's programs, which share an environment with etcd.
+//! Selects the HTTP proxy for a request to a bucket. `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY` are interpreted as in Go, so that an environment that was set up for etcd works unchanged.
 
 use std::net::IpAddr;
 
@@ -10,7 +10,7 @@ use percent_encoding::percent_decode_str;
 /// An HTTP proxy.
 #[derive(Clone, Debug)]
 pub(crate) struct Proxy {
-    /// Without user and password.
+    /// The proxy's URL, without user and password.
     pub(crate) uri: Uri,
     pub(crate) credentials: Option<HeaderValue>,
 }
@@ -48,7 +48,7 @@ impl Proxy {
 pub(crate) struct Proxies {
     pub(crate) http: Option<Result<Proxy, String>>,
     pub(crate) https: Option<Result<Proxy, String>>,
-    /// As `NO_PROXY`.
+    /// The hosts that are reached directly, in the format of `NO_PROXY`.
     pub(crate) excludes: String,
 }
 
@@ -71,7 +71,7 @@ impl Proxies {
 }
 
 /// Whether an entry of `NO_PROXY` applies: `*`, a network, or an address or a domain with an optional port. A domain includes
-/// its subdomains; with `.` or `*.` in front it stands for those alone.
+/// its subdomains; with `.` or `*.` in front it matches only the subdomains.
 fn covers(entry: &str, host: &str, port: u16) -> bool {
     let address = host.parse::<IpAddr>().ok();
     if let Some((network, bits)) = entry.split_once('/') {

@@ -1,8 +1,8 @@
-//! Deletes backups. These rules keep it from deleting what a kept moment needs, whatever runs at the same time:
+//! Deletes backups. These rules keep it from deleting what a retained state needs, whatever runs at the same time:
 //!
-//! - The newest backup of a timeline is never pruned, so neither is what a writer adds to.
-//! - A backup is deleted only after the next full backup that is kept was read. If that is damaged, its moments need the older one.
-//! - Age is the time for which the cluster has run since, so a clock that jumps ahead expires nothing.
+//! - The newest backup of a timeline is never pruned, so the manifest that a writer appends to is safe.
+//! - A backup is deleted only after the next retained full backup was verified. If that one is damaged, its states can be restored only from the older backup.
+//! - A backup's age is the cluster's uptime since the backup, so a clock that jumps ahead expires nothing.
 //! - A timeline that another cluster may still write is left alone.
 //! - Manifests are deleted first. Then the folder is read again, and only objects that no manifest lists are deleted.
 //! - A tail is deleted once it continues no timeline, and no manifest is broken.
@@ -15,19 +15,19 @@ use time_index::Moment;
 
 use crate::archive::Archive;
 use crate::catalog::{
-    Cache, Catalog, DAMAGED, DELETED, Entry, NO_INCREMENTS, RECHECK, RETIRED, damage_note, parse_beginning,
+    Cache, Catalog, DAMAGED, DELETED, CatalogEntry, NO_INCREMENTS, RECHECK, RETIRED, damage_note, parse_beginning,
 };
 use crate::error::Error;
 use crate::liveness::is_written_again;
-use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED, first_index};
+use crate::manifest::{Full, Id, Manifest, ManifestName, PUBLISHED, first_index};
 use crate::planted::{Fault, is_planted};
 use crate::retention::{Dated, Retention};
 use crate::search::{HEARTBEAT, Until, Wanted, choose};
-use crate::tail::{NoteName, Tail};
+use crate::tail::{TailNoteName, Tail};
 use crate::timeline::{Defects, Timeline};
 use crate::times::Uptime;
 
-/// How long objects without a manifest, unfinished uploads, tombstones, and timelines that were replaced are left alone.
+/// The seconds for which objects without a manifest, unfinished uploads, tombstones and replaced timelines are not deleted.
 pub(crate) const GRACE: i64 = 86_400;
 
 /// The result of a deletion.
@@ -35,9 +35,9 @@ pub(crate) const GRACE: i64 = 86_400;
 pub struct Removed {
     /// The deleted objects.
     pub names: Vec<String>,
-    /// Why the bucket has kept others.
+    /// The first error with which the bucket has refused a deletion.
     pub refused: Option<Error>,
-    /// One of these.
+    /// One object whose deletion the bucket has refused.
     pub(crate) kept: Option<String>,
 }
 
@@ -65,14 +65,13 @@ pub struct Surplus {
     cache: Cache,
     /// Whether the deletion lists all increments, to find those without a manifest.
     sweeps: bool,
-    /// The names of their full backups.
+    /// The names of the full backups to delete.
     pub fulls: Vec<String>,
-    /// The groups of their manifests.
+    /// The groups of the manifests to delete.
     groups: BTreeSet<(Id, u64)>,
     /// The damaged or missing full backups that were met, with the cause.
     pub damage: Vec<String>,
-    /// The states between which nothing can be restored afterwards, although it can now. None stands for
-    /// the beginning or the end of the timeline.
+    /// The ranges that can be restored now, but not after the deletion. Each is given by the states just outside it, with `None` for the beginning or the end of the timeline.
     pub lost: Vec<(Option<Moment>, Option<Moment>)>,
 }
 
@@ -85,7 +84,7 @@ impl Surplus {
         Surplus::read(archive, timeline, retention, Cache::new(), 0).await
     }
 
-    /// As [`Surplus::of`], for a leader, which knows most manifests. No increment is listed, so `lost` may name too much.
+    /// Applies a retention like [`Surplus::of`], for a leader, which has most manifests in `cache`. No increment is listed, so `lost` may include ranges that are already lost.
     pub(crate) async fn of_leader(
         archive: &Archive,
         writer: Id,
@@ -101,6 +100,7 @@ impl Surplus {
         Ok(Surplus { sweeps, ..surplus })
     }
 
+    /// Reads the folder, with the increments from index `from` on, and determines what `retention` does not keep.
     async fn read(
         archive: &Archive,
         timeline: Option<Id>,
@@ -133,7 +133,8 @@ impl Surplus {
             let shared: BTreeSet<&str> =
                 others.flat_map(Timeline::manifests).map(|one| one.full.name.as_str()).collect();
             checks.defects.extend([timeline, own].iter().flat_map(|timeline| catalog.defects(timeline)));
-            let is_surplus = loop {
+            // Repeated until each full backup that replaces a deleted one has been verified as intact.
+            let surplus_fulls = loop {
                 let surplus = surplus_of(timeline, later, retention, &checks.defects);
                 let mut is_intact = true;
                 for full in successors(timeline, &surplus, &checks.defects) {
@@ -152,43 +153,42 @@ impl Surplus {
             };
             let surplus =
                 timeline.entries.iter().filter(|entry| !shared.contains(entry.manifest.full.name.as_str()));
-            for entry in surplus.filter(|entry| is_surplus.contains(&entry.manifest.full.name)) {
+            for entry in surplus.filter(|entry| surplus_fulls.contains(&entry.manifest.full.name)) {
                 fulls.push(entry.manifest.full.name.clone());
                 groups.insert(entry.name.group());
             }
             lost.extend(lost_without(timeline, &groups, &checks.defects));
-            // A broken manifest stays as evidence until it is older than all that is kept.
+            // A broken manifest stays as evidence of the loss until it is older than all retained backups.
             let oldest = timeline
                 .manifests()
-                .find(|one| !is_surplus.contains(&one.full.name))
+                .find(|one| !surplus_fulls.contains(&one.full.name))
                 .map(|one| one.full.index);
-            let is_old = |name: &&Name| {
+            let is_old = |name: &&ManifestName| {
                 name.timeline == timeline.end.name.timeline
                     && timeline.end.follows(name)
                     && Some(name.full) < oldest
             };
-            groups.extend(catalog.broken.iter().map(|(name, _)| name).filter(is_old).map(Name::group));
+            groups.extend(catalog.broken.iter().map(|(name, _)| name).filter(is_old).map(ManifestName::group));
         }
         fulls.dedup();
         Ok(Surplus { catalog, cache, sweeps: true, fulls, groups, damage: checks.damage, lost })
     }
 
-    /// Selects one full backup by its name, with or without the folder. It reads that backup and the next one: if either is
-    /// damaged, the increments of one are needed to restore moments of the other.
+    /// Selects one full backup by its name, with or without the folder. Verifies that backup and the next one, since damage in either changes which states the deletion loses.
     ///
     /// # Errors
     /// There is no such backup, or the bucket failed.
     pub async fn named(archive: &Archive, name: &str) -> Result<Surplus, Error> {
         let catalog = Catalog::load(archive).await?;
-        let is_meant = |entry: &&Entry| {
+        let is_meant = |entry: &&CatalogEntry| {
             let full = &entry.manifest.full.name;
             full == name || full.rsplit('/').next() == Some(name)
         };
         let mut groups: BTreeSet<_> =
             catalog.entries.iter().filter(is_meant).map(|entry| entry.name.group()).collect();
-        // A broken manifest does not tell its full backup, so it is deleted by its own name.
+        // The full backup of a broken manifest is unknown, so such a manifest is selected by its own name.
         let broken = catalog.broken.iter().map(|(broken, _)| broken);
-        groups.extend(broken.filter(|broken| broken.file == name || broken.path() == name).map(Name::group));
+        groups.extend(broken.filter(|broken| broken.file == name || broken.path() == name).map(ManifestName::group));
         if groups.is_empty() {
             return Err(Error::Settings(format!(
                 "there is no full backup {name:?}; `cairn backup list` shows the names"
@@ -222,10 +222,10 @@ impl Surplus {
     /// The bucket cannot be read.
     pub async fn delete(self, archive: &Archive) -> Result<Removed, Error> {
         let Surplus { catalog, mut cache, sweeps, groups, .. } = self;
-        let names: Vec<&Name> =
+        let names: Vec<&ManifestName> =
             catalog.names.iter().filter(|name| groups.contains(&catalog.group_of(name))).collect();
         let mut removed = delete_manifests(archive, &catalog, &names).await;
-        let released: Vec<&Entry> =
+        let released: Vec<&CatalogEntry> =
             catalog.entries.iter().filter(|entry| groups.contains(&entry.name.group())).collect();
         let mut unneeded: BTreeSet<&str> = objects_of(released.iter().copied()).collect();
         let mut now = Catalog::of_manifests(archive, &mut cache).await?;
@@ -233,18 +233,19 @@ impl Surplus {
             now.list_objects(archive, 0).await?;
             unneeded.retain(|name| now.objects.contains_key(*name));
         }
-        // What a broken manifest lists is not known.
+        // A broken manifest may list any object, so no object counts as orphaned while one exists.
         let orphaned_before = if now.broken.is_empty() { now.bucket_time() - GRACE } else { i64::MIN };
         let latest = now.timelines().into_iter().filter(|timeline| timeline.is_latest);
-        let passed = latest.map(|timeline| timeline.newest().full.index).min();
+        let newest_full_index = latest.map(|timeline| timeline.newest().full.index).min();
         let old = now.objects.values().filter(|object| {
-            object.written < orphaned_before && first_index(&object.name) < passed
-                || is_planted(Fault::PrunesPendingObjects)
+            let is_past_grace = object.written < orphaned_before;
+            let precedes_newest_fulls = first_index(&object.name) < newest_full_index;
+            is_past_grace && precedes_newest_fulls || is_planted(Fault::PrunesPendingObjects)
         });
         unneeded.extend(old.map(|object| object.name.as_str()));
-        // Manifests that share an object overlap.
-        let may_share = |kept: &&Entry| {
-            let overlaps = |one: &Entry| {
+        // Two manifests can share an object only if their index ranges overlap.
+        let may_share = |kept: &&CatalogEntry| {
+            let overlaps = |one: &CatalogEntry| {
                 one.manifest.full.index <= kept.name.last && kept.manifest.full.index <= one.name.last
             };
             sweeps || released.iter().copied().any(overlaps)
@@ -257,7 +258,7 @@ impl Surplus {
         }
         removed.delete(archive, unneeded.into_iter().map(str::to_owned).collect()).await;
         delete_tails(archive, &now, &mut removed).await?;
-        // An unfinished upload that stays is tried again by the next run.
+        // A failure is ignored, since the next run retries.
         let _ = archive.objects.end_stale_uploads(now.bucket_time() - GRACE).await;
         let is_expired = |(file, written): &(&String, &i64)| match file.strip_suffix(DELETED) {
             Some(marker) => !now.markers.contains_key(marker) && **written < orphaned_before,
@@ -280,17 +281,17 @@ impl Surplus {
     }
 }
 
-/// Deletes the tails that continue no timeline. Each was written after its manifest, so none will do so later.
+/// Deletes the tails that continue no timeline. A tail is written after the manifest that it continues, so such a tail cannot become useful later.
 async fn delete_tails(archive: &Archive, catalog: &Catalog, removed: &mut Removed) -> Result<(), Error> {
     for file in
-        catalog.markers.keys().filter(|file| NoteName::parse(file).is_some() && catalog.broken.is_empty())
+        catalog.markers.keys().filter(|file| TailNoteName::parse(file).is_some() && catalog.broken.is_empty())
     {
         if catalog.timelines().iter().flat_map(|timeline| &timeline.tails).any(|tail| tail.file == *file) {
             continue;
         }
         let increments = Tail::read(archive, file).await?.into_iter().flat_map(|tail| tail.log);
         if removed.delete(archive, increments.map(|part| part.name).collect()).await {
-            // A note that stays is tried again.
+            // If the note cannot be deleted, the next run retries.
             let _ = archive.objects.delete(&format!("{PUBLISHED}/{file}")).await;
         }
     }
@@ -340,7 +341,7 @@ fn successors<'a>(timeline: &'a Timeline, surplus: &BTreeSet<String>, defects: &
     found
 }
 
-/// The gaps that a timeline has without these groups of manifests, and in which it now has states.
+/// The ranges of a timeline that can be restored now, but not without these groups of manifests.
 fn lost_without(
     timeline: &Timeline,
     groups: &BTreeSet<(Id, u64)>,
@@ -360,8 +361,7 @@ fn lost_without(
     ends.zip(begins).filter(has_states).collect()
 }
 
-/// The backups of a timeline whose full backup is usable, each with its age. Only these count for a retention. The moments of an
-/// unusable one belong to the backup before it.
+/// The backups of a timeline whose full backup is usable, each with its age. Only these count for a retention. The states of an unusable backup are restored from the backup before it, which therefore gets the younger age.
 fn usable<'a>(timeline: &'a Timeline, defects: &Defects) -> Vec<(&'a Manifest, i64)> {
     let (uptime, mut found) = (Uptime::of(timeline), Vec::new());
     for manifest in timeline.manifests() {
@@ -416,7 +416,7 @@ fn surplus_of(
     surplus.extend(
         timeline.manifests().filter(|one| Some(one.full.index) < oldest).map(|one| one.full.name.clone()),
     );
-    // These lead to the newest state.
+    // The backups that lead to the newest state are always kept.
     let last = timeline.furthest().end().index;
     for one in
         timeline.manifests().rfind(|one| one.end().index == last).into_iter().chain([timeline.newest()])
@@ -426,15 +426,15 @@ fn surplus_of(
     surplus
 }
 
-fn objects_of<'a>(entries: impl Iterator<Item = &'a Entry>) -> impl Iterator<Item = &'a str> {
+fn objects_of<'a>(entries: impl Iterator<Item = &'a CatalogEntry>) -> impl Iterator<Item = &'a str> {
     entries.flat_map(|entry| entry.manifest.objects()).map(|(name, _)| name)
 }
 
-/// Deletes manifests after their markers.
+/// Deletes manifests, each after its marker.
 ///
 /// A marker that is not there yet may still arrive, and would then report its manifest as lost. So such a manifest is deleted
 /// only after a tombstone was written.
-pub(crate) async fn delete_manifests(archive: &Archive, catalog: &Catalog, wanted: &[&Name]) -> Removed {
+pub(crate) async fn delete_manifests(archive: &Archive, catalog: &Catalog, wanted: &[&ManifestName]) -> Removed {
     let (mut names, mut unwritten) = (Vec::new(), None);
     for &name in wanted {
         let tombstone = format!("{}{DELETED}", name.file);
@@ -442,7 +442,7 @@ pub(crate) async fn delete_manifests(archive: &Archive, catalog: &Catalog, wante
             && [&name.file, &tombstone].iter().all(|file| !catalog.markers.contains_key(*file))
             && let Err(error) = archive.objects.put(&format!("{PUBLISHED}/{tombstone}"), Vec::new()).await
         {
-            // The others are deleted all the same, since the bucket may be full.
+            // The other manifests are still deleted, since the write may have failed because the bucket is full.
             unwritten = Some(error);
             continue;
         }
@@ -460,17 +460,15 @@ pub(crate) async fn delete_manifests(archive: &Archive, catalog: &Catalog, wante
         return Removed { names: Vec::new(), ..unmarked };
     }
     if removed.delete(archive, names.iter().map(|name| name.path()).collect()).await {
-        // Such a marker has no effect without its manifest.
+        // A marker of retirement has no effect without its manifest, so it is deleted too.
         unmarked.delete(archive, markers(RETIRED)).await;
     }
     Removed { refused: removed.refused.or(unwritten), ..removed }
 }
 
-/// Marks a timeline as ended, so that no restore selects it unasked, and no start waits for it. Nothing is deleted, and the mark has no effect once
-/// the timeline is written again.
+/// Marks a timeline as retired, so that a restore selects it only with `--timeline`, and it blocks no empty start. Nothing is deleted, and the mark has no effect once the timeline is written again.
 ///
-/// Unless its leader has recorded that it stopped, this first waits for the time in which a running one writes again. `on_wait` is
-/// then called with these seconds.
+/// Unless the timeline's leader has recorded its stop, this first waits as long as a running leader needs to write again. `on_wait` is called with the seconds of that wait.
 ///
 /// # Errors
 /// There is no such timeline, its cluster is running, or the bucket failed.

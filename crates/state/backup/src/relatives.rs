@@ -1,6 +1,6 @@
-//! The timelines of all clusters at one URL. A restore with other members changes the cluster ID, so one cluster may have several.
+//! Relates the timelines of all clusters at one URL to each other. A restore with other members changes the cluster ID, so one cluster may have backups under several IDs. The IDs that restores connect form a *family*.
 //!
-//! Only the contents of manifests count here. Copying the backups changes the times of their files.
+//! Only the times inside manifests are used, since copying the backups changes the times of their files.
 
 use std::collections::BTreeSet;
 
@@ -12,29 +12,29 @@ use crate::manifest::Id;
 use crate::search::{HEARTBEAT, Until, Wanted};
 use crate::session::IDLE_HEARTBEAT;
 
-/// One timeline.
+/// A summary of one timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Relative {
-    /// The ID of its cluster.
+    /// The ID of the timeline's cluster.
     pub(crate) cluster: u64,
-    /// Its own ID.
+    /// The timeline's ID.
     pub(crate) timeline: Id,
-    /// Its first state.
+    /// The timeline's first state.
     begin: Moment,
-    /// Its last state.
+    /// The timeline's last state.
     pub(crate) end: Moment,
-    /// The timeline that it was restored from.
+    /// The timeline that this one was restored from.
     parent: Option<Id>,
-    /// True if it was retired, or written at the same time as another timeline.
+    /// True if the timeline was retired, or written at the same time as another one.
     may_be_copy: bool,
-    /// True if an operator has retired it.
+    /// True if an operator has retired the timeline.
     is_retired: bool,
 }
 
 /// All timelines, the oldest of each cluster first.
 pub(crate) struct Relatives {
     timelines: Vec<Relative>,
-    /// Includes timelines that have no backup yet.
+    /// The highest revision in any timeline, including those that have no backup yet.
     pub(crate) highest_revision: i64,
     /// The highest Raft term in any backup.
     pub(crate) highest_term: u64,
@@ -52,16 +52,16 @@ impl Relatives {
                 begin: timeline.extent().0,
                 end: timeline.last(),
                 parent: timeline.newest().parent.map(|parent| parent.timeline),
-                may_be_copy: timeline.is_retired || timeline.has_rival,
+                may_be_copy: timeline.is_retired || timeline.has_competitor,
                 is_retired: timeline.is_retired,
             }));
         }
         Relatives { timelines: all, highest_revision, highest_term }
     }
 
-    /// A copy that has just started looks like the `successor` until the original writes again. It does so by this time.
+    /// The time by which the source cluster of `successor` has written again, if it is still running. Until then, a copy that has just started cannot be distinguished from a true successor.
     pub(crate) fn settled_at(&self, successor: u64) -> i64 {
-        // An idle original writes again when the copy begins its backups.
+        // An idle source cluster writes again when the copy begins its backups.
         let began = self.related(successor).map(|one| one.begin.time).max().unwrap_or(0);
         let earlier = self.related(successor).filter(|one| one.cluster != successor);
         earlier
@@ -70,7 +70,7 @@ impl Relatives {
             .unwrap_or(0)
     }
 
-    /// The IDs that restores connect with this one, and itself.
+    /// `cluster`, and all cluster IDs that restores connect with it.
     pub(crate) fn family(&self, cluster: u64) -> BTreeSet<u64> {
         let mut family = BTreeSet::from([cluster]);
         let is_parent = |parent: &Relative, child: &Relative| child.parent == Some(parent.timeline);
@@ -84,7 +84,7 @@ impl Relatives {
         family
     }
 
-    /// The other IDs from which restores lead to `cluster`, whose first state is of the timeline `parent`.
+    /// The other cluster IDs from which `cluster` descends by restores. `cluster` was restored from the timeline `parent`.
     pub(crate) fn ancestors(&self, cluster: u64, parent: Id) -> BTreeSet<u64> {
         let mut found = BTreeSet::from([cluster]);
         while let Some(next) = self.timelines.iter().find(|one| {
@@ -103,8 +103,7 @@ impl Relatives {
         self.timelines.iter().filter(move |one| family.contains(&one.cluster))
     }
 
-    /// The ID under which a cluster lives on: that of the restore which began after all its other IDs had stopped writing, or
-    /// were retired.
+    /// The current ID of a restored cluster: the ID whose timeline began after all other IDs of the family had stopped writing or were retired. `None` unless there is exactly one.
     pub(crate) fn successor(&self, cluster: u64) -> Option<u64> {
         let is_last = |new: &&Relative| {
             self.related(cluster)
@@ -114,7 +113,7 @@ impl Relatives {
         only(restored.filter(is_last).map(|one| one.cluster).collect())
     }
 
-    /// The IDs of a cluster that have the wanted timeline or moment.
+    /// The IDs in the family of `cluster` that have the requested timeline, revision or time.
     pub(crate) fn having(&self, cluster: u64, wanted: Wanted) -> BTreeSet<u64> {
         let has = |one: &&Relative| match (wanted.timeline, wanted.until) {
             (Some(timeline), _) => one.timeline == timeline,
@@ -147,6 +146,7 @@ impl Relatives {
     }
 }
 
+/// The only element of `clusters`, if it has exactly one.
 fn only(mut clusters: BTreeSet<u64>) -> Option<u64> {
     clusters.pop_first().filter(|_| clusters.is_empty())
 }

@@ -1,11 +1,8 @@
-//! Rebuilds a state: opens a full backup, and applies the entries after it with the code that members use. The clock stands
-//! still meanwhile, so no lease expires. Compacted versions are removed after every flush, so the state is never much larger
-//! than the member's was. Outside of a member, another thread does both, and the store is synced only at the end.
+//! Rebuilds a state: opens a full backup, and applies the entries after it with the code that members use. The lease clock does not advance meanwhile, so no lease expires. Compacted versions are removed after every flush, so the state is never much larger than the member's was. Outside of a member, another thread flushes and compacts, and the store is synced only at the end.
 //!
 //! The full backup is written to the store while it arrives. Nothing reads that store before the checksum has matched.
 //!
-//! Only applying an entry shows whether it raises the revision. So the replay to a revision applies one entry too many, and never
-//! seals it. The store then has the state before that entry, as after a crash.
+//! A flush writes only the changes that were *sealed*, which closes their batch in the write buffer. Only applying an entry shows whether it raises the revision. So the replay to a revision applies one entry too many, and never seals that entry. The store then has the state before it, as after a crash.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -31,7 +28,7 @@ use crate::error::Error;
 use crate::extract::request_of;
 use crate::manifest::{Full, Part};
 use crate::observer::{self, Observer, Written};
-use crate::room::Room;
+use crate::budget::Budget;
 use crate::search::{Reached, RestorePoint, Search, Wanted};
 use crate::timeline::{Route, Target};
 use crate::write_behind::{COMPACTION_ROWS, WriteBehind};
@@ -39,18 +36,18 @@ use crate::write_behind::{COMPACTION_ROWS, WriteBehind};
 /// The name of the store in a scratch directory.
 const STORE: &str = "state.redb";
 
-/// Reports progress: the step, and how many of how many bytes are done.
+/// A callback for progress. Its arguments are the name of the step, the bytes that are done, and the total bytes.
 pub type Progress<'a> = &'a mut dyn FnMut(&str, u64, u64);
 
-/// The step that reads a compressed full backup. It is first reported before anything is written.
+/// The name of the step that reads a compressed full backup. The step is first reported before anything is written.
 pub const DECOMPRESSING: &str = "decompressing";
 
 /// What is known about the store of [`rebuild`].
 #[derive(Clone, Debug)]
 pub struct Rebuilt {
-    /// Its last entry.
+    /// The index of the store's last entry.
     pub index: u64,
-    /// Its rows, if a replay has needed their index.
+    /// The store's rows as the key index has them, if the replay has built that index.
     pub rows: Option<IndexedRows>,
 }
 
@@ -58,7 +55,7 @@ pub struct Rebuilt {
 /// same file system. The file appears only when it is complete.
 ///
 /// # Errors
-/// Those of [`save`].
+/// The same as for [`save`].
 pub async fn rebuild(
     archive: &Archive,
     wanted: Wanted,
@@ -68,11 +65,11 @@ pub async fn rebuild(
 ) -> Result<(RestorePoint, Rebuilt), Error> {
     let mut rows = None;
     let (found, work) = by_any_route(archive, wanted, scratch, async |route, work| {
-        let base = Base::download(archive, &route.full, work, options, Room::Unlimited, progress).await?;
+        let base = LoadedFull::download(archive, &route.full, work, options, Budget::Unlimited, progress).await?;
         if route.log.is_empty() {
             return base.close().map(|()| at_full(route));
         }
-        let mut replay = base.open(Room::Unlimited)?;
+        let mut replay = base.open(Budget::Unlimited)?;
         replay.complete(archive, route, progress).await?;
         replay.backend.file().keep().map_err(Error::local)?;
         rows = Some(replay.rows());
@@ -134,14 +131,14 @@ fn at_full(route: &Route) -> Reached {
 /// Rebuilds the end of a route in the empty directory `scratch`, and returns the hash of its keys.
 ///
 /// # Errors
-/// An object is damaged or missing, or the disk failed. [`Error::Skipped`] as soon as `room` refuses.
-pub async fn rehearse(
+/// An object is damaged or missing, or the disk failed. [`Error::Skipped`] as soon as the replay would exceed `budget`.
+pub async fn replay_for_drill(
     archive: &Archive,
     route: &Route,
     scratch: &Path,
-    room: Room<'_>,
+    budget: Budget<'_>,
 ) -> Result<HashKv, Error> {
-    let mut replay = Replay::download(archive, &route.full, scratch, room, &mut |_, _, _| {}).await?;
+    let mut replay = Replay::download(archive, &route.full, scratch, budget, &mut |_, _, _| {}).await?;
     replay.follow(archive, &route.log, route.target, |entry| entry, &mut |_, _, _| {}).await?;
     replay.hash()
 }
@@ -157,10 +154,10 @@ async fn write(
     if route.log.is_empty() {
         let mut to = guard(file, scratch, route.full.size)?;
         let copy = |bytes: &[u8]| to.write_all(bytes).map_err(cannot_write(scratch));
-        read(archive, &route.full, Room::Unlimited, progress, copy).await?;
+        read(archive, &route.full, Budget::Unlimited, progress, copy).await?;
         return Ok(at_full(route));
     }
-    let mut replay = Replay::download(archive, &route.full, scratch, Room::Unlimited, progress).await?;
+    let mut replay = Replay::download(archive, &route.full, scratch, Budget::Unlimited, progress).await?;
     replay.complete(archive, route, progress).await?;
     let size = replay.backend.size();
     progress("writing", 0, size);
@@ -179,11 +176,11 @@ async fn write(
 async fn read(
     archive: &Archive,
     full: &Full,
-    room: Room<'_>,
+    budget: Budget<'_>,
     progress: Progress<'_>,
     mut visit: impl FnMut(&[u8]) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let mut steps = room.steps();
+    let mut steps = budget.steps();
     let is_compressed = full.stored.as_ref().is_some_and(|stored| stored.size < full.size);
     let step = if is_compressed { DECOMPRESSING } else { "reading" };
     progress(step, 0, full.size);
@@ -197,21 +194,21 @@ async fn read(
     archive.read_full(full, sink).await
 }
 
-/// As [`read`], pair by pair: `(bucket, key, value)`.
+/// Reads a full backup, and calls `visit` with each `(bucket, key, value)` of its bbolt database. The pairs are valid only if this succeeds.
 pub(crate) async fn read_pairs(
     archive: &Archive,
     full: &Full,
-    room: Room<'_>,
+    budget: Budget<'_>,
     progress: Progress<'_>,
     mut visit: impl FnMut(&[u8], &[u8], &[u8]) -> Result<(), backend::Error>,
 ) -> Result<(), Error> {
     let mut scan = bolt::Scan::default();
     let blame = |error| failed(&full.name, &apply::Failure::Backend(error));
-    read(archive, full, room, progress, |bytes| scan.add(bytes, &mut visit).map_err(blame)).await?;
+    read(archive, full, budget, progress, |bytes| scan.add(bytes, &mut visit).map_err(blame)).await?;
     scan.finish(&mut visit).map_err(blame)
 }
 
-/// The guard of a file that will have at least so many bytes.
+/// Checks that the disk has room for `bytes`, and returns a writer that keeps checking the free space while `file` grows.
 fn guard(file: &File, dir: &Path, bytes: u64) -> Result<SpaceGuard, Error> {
     let guard = file.try_clone().map(SpaceGuard::new);
     guard.and_then(|guard| guard.check_room(bytes).map(|()| guard)).map_err(cannot_write(dir))
@@ -221,36 +218,36 @@ pub(crate) fn cannot_write<E: std::fmt::Display>(path: &Path) -> impl FnOnce(E) 
     move |error| Error::Local(format!("cannot write to {}: {error}", path.display()))
 }
 
-/// The state of a full backup, beside the empty store that it will replace.
-pub(crate) struct Base<'a> {
+/// A full backup that is loaded but not installed yet, and the empty store into which it will be installed.
+pub(crate) struct LoadedFull<'a> {
     full: &'a Full,
     meta: SnapshotMeta,
     backend: Backend,
     incoming: Incoming<'static>,
-    /// Of the store, if that is a file.
+    /// The path of the store, if it is a file.
     path: Option<PathBuf>,
 }
 
-impl<'a> Base<'a> {
-    /// Writes it to the empty directory `scratch`.
+impl<'a> LoadedFull<'a> {
+    /// Downloads `full` into the empty directory `scratch`.
     async fn download(
         archive: &Archive,
         full: &'a Full,
         scratch: &Path,
         options: backend::Options,
-        room: Room<'_>,
+        budget: Budget<'_>,
         progress: Progress<'_>,
     ) -> Result<Self, Error> {
         let path = scratch.join(STORE);
         let backend = Backend::open(Storage::File(path.clone()), options).map_err(cannot_write(scratch))?;
-        // The pages of a backup are at least half full. The store checks the free space while it grows.
+        // A snapshot's pages are at least half full, so the store needs at least half its size. The store checks the free space again while it grows.
         backend.file().check_room(full.size / 2).map_err(Error::local)?;
         let mut state = backend.begin_receiving(backend::Target::Beside).map_err(Error::local)?;
-        read_pairs(archive, full, room, progress, |bucket, key, value| state.put(bucket, key, value)).await?;
-        Ok(Base { path: Some(path), ..Base::new(full, backend, state)? })
+        read_pairs(archive, full, budget, progress, |bucket, key, value| state.put(bucket, key, value)).await?;
+        Ok(LoadedFull { path: Some(path), ..LoadedFull::new(full, backend, state)? })
     }
 
-    /// `state` has the pairs of `full`.
+    /// Completes `state`, which has received all pairs of `full`.
     pub(crate) fn new(full: &'a Full, backend: Backend, state: Receiving<'static>) -> Result<Self, Error> {
         let damaged = |why: &str| Error::damaged(&full.name, why);
         if full.index == 0 {
@@ -264,28 +261,28 @@ impl<'a> Base<'a> {
         let meta = SnapshotMeta { conf_state, index: Index(full.index), term: Term(full.term) };
         let incoming = snapshot::complete(state, Received::from(&meta));
         let incoming = incoming.map_err(|failure| failed(&full.name, &failure))?;
-        Ok(Base { full, meta, backend, incoming, path: None })
+        Ok(LoadedFull { full, meta, backend, incoming, path: None })
     }
 
-    /// Installs it without building its index.
+    /// Installs the backup without building the key index, for a route without increments.
     fn close(self) -> Result<(), Error> {
         self.backend.install(self.incoming).map(backend::Installed::publish).map_err(Error::local)
     }
 
-    /// Installs it, so that entries can be applied.
-    pub(crate) fn open(self, room: Room<'_>) -> Result<Replay<'_>, Error> {
-        let Base { full, meta, backend, incoming, path } = self;
+    /// Installs the backup and builds the key index, so that entries can be applied.
+    pub(crate) fn open(self, budget: Budget<'_>) -> Result<Replay<'_>, Error> {
+        let LoadedFull { full, meta, backend, incoming, path } = self;
         let (mut machine, shared) =
             Machine::open(backend.clone(), Options::default()).map_err(Error::local)?;
-        room.check_state(&incoming)?;
+        budget.check_state(&incoming)?;
         let prepared = snapshot::load(incoming, meta);
         machine.install(prepared.map_err(|failure| failed(&full.name, &failure))?).map_err(Error::local)?;
         let space = path.map(File::open).transpose().map_err(Error::local)?.map(SpaceGuard::new);
-        if let Room::Unlimited | Room::Search = room {
+        if let Budget::Unlimited | Budget::Search = budget {
             backend.file().make_scratch();
         }
         let (changes, passed, writing) = Default::default();
-        let replay = Replay { writing, machine, shared, backend, room, space, changes, passed };
+        let replay = Replay { writing, machine, shared, backend, budget, space, changes, passed };
         replay.check_revision(&full.name, full.revision)?;
         Ok(replay)
     }
@@ -297,12 +294,12 @@ pub(crate) struct Replay<'a> {
     machine: Machine,
     pub(crate) shared: Shared,
     backend: Backend,
-    room: Room<'a>,
-    /// For the store, if that is a file.
+    budget: Budget<'a>,
+    /// Checks the free disk space, if the store is a file.
     space: Option<SpaceGuard>,
     /// What has changed within the wanted revision.
     changes: Changes,
-    /// The last state with that revision, and its rows, once the machine has applied the next entry.
+    /// The last state with the requested revision, and its rows. Set once the machine has applied the entry that raises the revision.
     passed: Option<(Moment, IndexedRows)>,
 }
 
@@ -312,19 +309,19 @@ impl<'a> Replay<'a> {
         archive: &Archive,
         full: &Full,
         scratch: &Path,
-        room: Room<'a>,
+        budget: Budget<'a>,
         progress: Progress<'_>,
     ) -> Result<Self, Error> {
-        Base::download(archive, full, scratch, room.options(), room, progress).await?.open(room)
+        LoadedFull::download(archive, full, scratch, budget.options(), budget, progress).await?.open(budget)
     }
 
-    /// Opens a full backup in a temporary file. It never has a name, so nothing is left of it, however the process ends.
+    /// Opens a full backup in a temporary file. The file never has a name, so nothing is left of it, however the process exits.
     pub(crate) async fn unnamed(
         archive: &Archive,
         full: &Full,
         progress: Progress<'_>,
     ) -> Result<Self, Error> {
-        let (room, directory) = (Room::Search, std::env::temp_dir());
+        let (budget, directory) = (Budget::Search, std::env::temp_dir());
         let refuse = |error| {
             let directory = directory.display();
             Error::Local(format!("cannot write to {directory}: {error}; set TMPDIR to another directory"))
@@ -332,11 +329,11 @@ impl<'a> Replay<'a> {
         let file = tempfile::tempfile().map_err(refuse)?;
         let space = SpaceGuard::new(file.try_clone().map_err(refuse)?);
         space.check_room(full.size).map_err(refuse)?;
-        let backend = Backend::open(Storage::memory(), room.options()).map_err(Error::local)?;
+        let backend = Backend::open(Storage::memory(), budget.options()).map_err(Error::local)?;
         let state = backend::Target::unnamed(file).and_then(|target| backend.begin_receiving(target));
         let mut state = state.map_err(Error::local)?;
-        read_pairs(archive, full, room, progress, |bucket, key, value| state.put(bucket, key, value)).await?;
-        Ok(Replay { space: Some(space), ..Base::new(full, backend, state)?.open(room)? })
+        read_pairs(archive, full, budget, progress, |bucket, key, value| state.put(bucket, key, value)).await?;
+        Ok(Replay { space: Some(space), ..LoadedFull::new(full, backend, state)?.open(budget)? })
     }
 
     /// Applies the increments of a route, and writes the result to the store.
@@ -364,7 +361,7 @@ impl<'a> Replay<'a> {
         Reached { state, changes: self.changes.clone() }
     }
 
-    /// The rows of that state.
+    /// The rows of the state that [`Replay::reached`] returns.
     fn rows(&self) -> IndexedRows {
         self.passed.as_ref().map_or_else(|| self.shared.store.indexed_rows(), |(_, rows)| rows.clone())
     }
@@ -385,7 +382,7 @@ impl<'a> Replay<'a> {
         self.follow_with(archive, (log, target), adapt, None, progress).await
     }
 
-    /// As [`Replay::follow`], and shows the revisions to an observer.
+    /// Applies increments like [`Replay::follow`], and passes each revision to `observer`.
     pub(crate) async fn follow_with(
         &mut self,
         archive: &Archive,
@@ -395,10 +392,10 @@ impl<'a> Replay<'a> {
         progress: Progress<'_>,
     ) -> Result<(), Error> {
         let (mut done, total) = (0, log.iter().map(|part| part.size).sum());
-        let mut steps = self.room.steps();
-        self.room.check_increments(log)?;
+        let mut steps = self.budget.steps();
+        self.budget.check_increments(log)?;
         let applied = log.iter().take_while(|part| part.last <= self.applied().index).count();
-        let mut increments = pin!(archive.read_increments(&log[applied..], self.room.buffer_bytes() as u64));
+        let mut increments = pin!(archive.read_increments(&log[applied..], self.budget.buffer_bytes() as u64));
         for (number, part) in log.iter().enumerate() {
             progress("applying", done, total);
             done += part.size;
@@ -455,16 +452,16 @@ impl<'a> Replay<'a> {
         } else {
             self.apply(entry, part)?
         };
-        self.make_room().map(|()| applied)
+        self.flush_if_full().map(|()| applied)
     }
 
-    /// Empties a full write buffer. While another thread does that, the buffer may grow to twice its size.
-    fn make_room(&mut self) -> Result<(), Error> {
+    /// Flushes the write buffer if it is full. While another thread is flushing, the buffer may grow to twice its limit.
+    fn flush_if_full(&mut self) -> Result<(), Error> {
         let is_writing = self.writing.as_ref().is_some_and(|writing| !writing.is_finished());
-        if self.backend.buffered_bytes() < self.room.options().flush_bytes * (1 + usize::from(is_writing)) {
+        if self.backend.buffered_bytes() < self.budget.options().flush_bytes * (1 + usize::from(is_writing)) {
             return Ok(());
         }
-        if let Room::Shared(_) = self.room {
+        if let Budget::Shared(_) = self.budget {
             return self.seal().and_then(|()| self.flush());
         }
         self.machine.seal();
@@ -491,7 +488,7 @@ impl<'a> Replay<'a> {
     }
 
     fn is_buffer_full(&self) -> bool {
-        self.backend.buffered_bytes() >= self.room.options().flush_bytes
+        self.backend.buffered_bytes() >= self.budget.options().flush_bytes
     }
 
     /// Ends the batch, and removes the versions that were compacted.
@@ -533,7 +530,7 @@ impl<'a> Replay<'a> {
     }
 }
 
-/// Blames the object, unless the scratch store has failed.
+/// Converts a failure of the state machine into damage of the object `name`, unless the local store has failed.
 fn failed(name: &str, failure: &apply::Failure) -> Error {
     match failure {
         apply::Failure::Backend(backend::Error::Storage(_)) => Error::local(failure),

@@ -1,4 +1,4 @@
-//! Which full backups are kept, and with each the moments after it.
+//! The rules of `--backup-retention`, which decide which full backups are kept. The increments after a full backup are kept with it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,23 +11,23 @@ use crate::schedule::seconds;
 
 const DAY: i64 = 86_400;
 
-/// What is kept. A full backup that any of the rules wants stays; the newest one always does.
+/// The retention rules. A full backup stays if any rule keeps it, and the newest one always stays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retention {
-    /// So many of the newest.
+    /// How many of the newest full backups are kept.
     pub newest: usize,
-    /// Every moment of the last so many seconds in which the cluster ran.
+    /// The seconds of uptime within which every point in time is kept.
     pub all: i64,
-    /// One of each of so many days.
+    /// For how many days the last full backup of each day is kept.
     #[serde(rename = "daily")]
     pub days: usize,
-    /// One of each of so many weeks.
+    /// For how many weeks the last full backup of each week is kept.
     #[serde(rename = "weekly")]
     pub weeks: usize,
 }
 
 impl Default for Retention {
-    /// Every moment of two days, a backup of each day of a week and of each week of a month.
+    /// Keeps the five newest backups, every point in time of two days, seven daily backups and four weekly ones.
     fn default() -> Retention {
         Retention { newest: 5, all: 2 * DAY, days: 7, weeks: 4 }
     }
@@ -36,7 +36,7 @@ impl Default for Retention {
 impl FromStr for Retention {
     type Err = Error;
 
-    /// A number of the newest as `5`, or `all=2d,daily=7,weekly=4`.
+    /// Parses a number of full backups, such as `5`, or rules, such as `all=2d,daily=7,weekly=4`.
     fn from_str(text: &str) -> Result<Retention, Error> {
         let wrong = || {
             let form = "give a number of full backups, such as 5, or rules, such as all=2d,daily=7,weekly=4";
@@ -71,14 +71,14 @@ impl fmt::Display for Retention {
     }
 }
 
-/// A backup, as a retention sees it.
+/// The properties of a backup that the retention rules depend on.
 #[derive(Clone, Copy)]
 pub(crate) struct Dated {
     /// The time of its full backup, in seconds since 1970.
     pub(crate) time: i64,
-    /// The seconds for which the cluster has run since its last moment.
+    /// The cluster's uptime in seconds since the backup's last state.
     pub(crate) age: i64,
-    /// False if the age lacks the periods whose backups were pruned.
+    /// Whether `age` comes from the manifest's uptime counter. Otherwise it is an estimate, which lacks the periods whose backups were pruned.
     pub(crate) is_counted: bool,
     /// See [`crate::Full::is_extra`].
     pub(crate) is_extra: bool,
@@ -95,7 +95,7 @@ impl Retention {
         }
     }
 
-    /// The positions of the backups that are not kept, of which the oldest comes first. An extra backup takes no other one's place.
+    /// The positions in `backups`, which has the oldest first, of those that are not kept. An extra backup never causes a regular one to expire.
     pub(crate) fn surplus(&self, backups: &[Dated]) -> Vec<usize> {
         let (positions, regular): (Vec<usize>, Vec<Dated>) =
             backups.iter().copied().enumerate().filter(|(_, backup)| !backup.is_extra).unzip();
@@ -106,11 +106,10 @@ impl Retention {
         surplus
     }
 
-    /// The positions of the backups that no rule wants. A clock that jumps adds days and weeks, but no age, so the backup of a day
-    /// or a week expires only if its age agrees.
+    /// The positions of the backups that no rule keeps. A clock that jumps ahead adds calendar days and weeks, but no uptime. So a daily or weekly backup expires only if its age has passed the limit too.
     fn expired(&self, backups: &[Dated]) -> Vec<usize> {
         let times: Vec<i64> = backups.iter().map(|backup| backup.time).collect();
-        // The last of each day is kept, and so the last of each week.
+        // Whether a backup is the last of its day or week, whose seconds are `length`. That backup is the one to keep.
         let is_last = |at: usize, length: i64| {
             let of = |at: usize| times.get(at).map(|time| time.div_euclid(length));
             of(at) != of(at + 1)
@@ -143,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn an_extra_backup_pushes_out_no_other_one_and_expires_like_any() {
+    fn an_extra_backup_displaces_no_other_and_expires_normally() {
         let mut random = testkit::Random::new(1);
         for _ in 0..2_000 {
             let all = random.pick(&[0, DAY]);
@@ -168,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn days_and_weeks_that_only_the_clock_shows_push_out_no_backup() {
+    fn a_clock_jump_expires_no_daily_or_weekly_backup() {
         for (rule, length) in [("daily=4", DAY), ("weekly=4", 7 * DAY)] {
             let real = (0..5).map(|at| dated(at * length, (3 - at).max(0) * length));
             let jumps = (1..9).map(|year| dated(year * 365 * DAY, 0));
@@ -189,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_keeps_its_own() {
+    fn each_retention_rule_keeps_the_expected_backups() {
         let now = 24 * 30 * 3_600;
         let hourly: Vec<_> =
             (0..24 * 30).map(|hour| dated(hour * 3_600, now - hour * 3_600 - 3_599)).collect();

@@ -1,4 +1,4 @@
-//! The increments of a timeline as one log, from which a forced start or a promotion takes the entries that it lacks.
+//! Reads the increments of a timeline as one Raft log. A forced start or a promotion fetches from it the entries that the member lacks.
 
 use apply::backups::Record;
 use raft::{Entry, Index, Term};
@@ -6,27 +6,27 @@ use raft::{Entry, Index, Term};
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog};
 use crate::error::Error;
-use crate::location::{self, Finding};
+use crate::location::{self, LocationStatus};
 use crate::manifest::{Id, Part};
 use crate::timeline::Defects;
 use crate::{Moment, members};
 
 /// The log entries of one timeline.
 pub struct SavedLog {
-    /// That timeline.
+    /// The timeline's ID.
     pub timeline: Id,
-    /// True if no later timeline has replaced it.
+    /// True if no later timeline has replaced this one.
     pub is_latest: bool,
-    /// Its last state.
+    /// The timeline's last state.
     pub end: Moment,
-    /// The term of its last entry.
+    /// The term of the timeline's last entry.
     pub term: u64,
     archive: Archive,
     parts: Vec<Part>,
 }
 
 impl SavedLog {
-    /// Waits until the bucket responds. A listing says nothing until its last page, so this reads a small object, which need not exist.
+    /// Waits until the bucket responds to any request. A listing returns only after its last page, so this reads a small object instead, which need not exist.
     pub async fn await_response(archive: &Archive) {
         let _ = archive.objects.get(&members::name(0)).await;
     }
@@ -38,7 +38,7 @@ impl SavedLog {
     pub async fn all(archive: &Archive, record: &Record) -> Result<Vec<SavedLog>, Error> {
         // An unmounted share would be read as an empty one.
         let require_location = async || match location::inspect(archive, record).await? {
-            (Finding::Away(evidence), _) => {
+            (LocationStatus::Away(evidence), _) => {
                 Err(Error::Away(format!("this cluster's backups are not there: {evidence}")))
             }
             _ => Ok(()),
@@ -60,10 +60,10 @@ impl SavedLog {
         Ok(logs.collect())
     }
 
-    /// The term of the entry `after`, and the rest of an increment that follows it. None if there is no such increment.
+    /// Returns the term of the entry `after`, and the following entries up to the end of one increment. Returns `None` if no increment has the next entry.
     ///
     /// # Errors
-    /// None of those increments can be read.
+    /// Increments with the next entry are listed, but none can be read.
     pub async fn read(&self, after: Index) -> Result<Option<(Term, Vec<Entry>)>, Error> {
         let mut found = Ok(None);
         for part in self.parts.iter().rev().filter(|part| (part.first..=part.last).contains(&(after.0 + 1))) {

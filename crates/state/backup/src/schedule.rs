@@ -1,4 +1,4 @@
-//! When full backups are due: an interval, or a line as in a crontab.
+//! When full backups and restore drills are due: at an interval, or by a cron expression.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,10 +9,10 @@ use go_compat::duration::{SECOND, parse_with_days};
 
 use crate::error::Error;
 
-/// A schedule of full backups.
+/// A schedule of full backups or of restore drills.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Schedule {
-    /// So many seconds after the last one.
+    /// This many seconds after the last run.
     Every(i64),
     /// At these times of the machine's clock, in its time zone.
     At(Box<Cron>),
@@ -21,7 +21,7 @@ pub enum Schedule {
 impl FromStr for Schedule {
     type Err = Error;
 
-    /// `1h`, `90m`, `30s`, `1d`, or five fields as in a crontab, or `@daily` and the like.
+    /// Parses an interval (`1h`, `90m`, `1d`), five fields as in a crontab, or a shorthand such as `@daily`.
     fn from_str(text: &str) -> Result<Schedule, Error> {
         let wrong = |why: String| Error::Settings(format!("{text:?} is not a valid schedule: {why}"));
         let text = text.trim();
@@ -52,7 +52,7 @@ impl Schedule {
     /// Whether a backup is due at `now` if the last one was made at `last`. Times are seconds since 1970.
     pub fn is_due(&self, last: i64, now: i64) -> bool {
         if last > now + 60 {
-            // The clock was wrong then.
+            // The last run is dated in the future, so the clock was wrong. Waiting for that time could stop the backups for long.
             return true;
         }
         match self {
@@ -66,7 +66,7 @@ impl Schedule {
     }
 }
 
-/// The seconds of a duration as `1h30m`, `7d` or `2w`; none unless it is positive and whole.
+/// Parses a duration such as `1h30m`, `7d` or `2w`. Returns `None` unless it is a positive whole number of seconds.
 pub fn seconds(text: &str) -> Option<i64> {
     let nanos = parse_with_days(text).filter(|nanos| *nanos > 0 && nanos % SECOND == 0)?;
     i64::try_from(nanos / SECOND).ok()

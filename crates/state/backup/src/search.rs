@@ -12,21 +12,20 @@ use crate::error::Error;
 use crate::manifest::{Id, Part};
 use crate::planted::{Fault, is_planted};
 use crate::protection::Protection;
-use crate::standing::check_choice;
+use crate::protected_timelines::check_choice;
 use crate::timeline::{Defects, Route, Target, Timeline};
 use crate::times;
 
-/// How many damaged or missing objects a search works around.
-const DETOURS: usize = 20;
+/// The most damaged or missing objects that a search avoids before it fails.
+const MAX_AVOIDED: usize = 20;
 
-/// How long a reader waits for the manifest of a new increment: until the increment is as old as the
-/// second number of seconds, but at least for the first, since clocks may differ.
+/// The shortest wait for the manifest of a new increment, and the increment's age at which the wait ends, both in seconds. The shortest wait applies because the bucket's clock may differ from the reader's.
 const MANIFEST_WAIT: (i64, i64) = (3, 30);
 
-/// Within so many seconds, a running leader writes its next manifest.
+/// The seconds within which a running leader publishes its next manifest, if it has new entries or a request note.
 pub(crate) const HEARTBEAT: i64 = 25;
 
-/// A moment of the past.
+/// The point up to which backups are restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Until {
     /// The newest state in the backups.
@@ -49,9 +48,9 @@ pub enum Until {
 /// A request for a state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// The timeline; needed only if several have the moment.
+    /// The timeline. It is needed only if several timelines contain `until`.
     pub timeline: Option<Id>,
-    /// The moment.
+    /// The point to restore.
     pub until: Until,
 }
 
@@ -64,29 +63,29 @@ impl From<Until> for Wanted {
 /// The state that a request selects.
 #[derive(Clone, Debug)]
 pub struct RestorePoint {
-    /// Its timeline.
+    /// The timeline of the state.
     pub timeline: Id,
-    /// False if the cluster was restored or founded again since.
+    /// False if the cluster was restored or created again since.
     pub is_latest_timeline: bool,
     /// True if an operator has retired that timeline.
     pub is_retired_timeline: bool,
     /// The retired timelines that were written at the same time as this one, with their last states.
-    pub retired_rivals: Vec<(Id, Moment)>,
+    pub retired_competitors: Vec<(Id, Moment)>,
     /// The state. For a revision, the index is exact only after a replay.
     pub moment: Moment,
-    /// The objects that lead to it.
+    /// The objects that lead to the state.
     pub route: Route,
     /// The highest revision in any timeline of the cluster.
     pub highest_revision: i64,
-    /// The highest Raft term in its backups.
+    /// The highest Raft term in the cluster's backups.
     pub highest_term: u64,
     /// How the newest backups of the cluster are protected. A restored cluster keeps that.
     pub protection: Protection,
     /// The damage that the route avoids.
     pub avoided: Vec<String>,
-    /// For a revision: the gap or the damage that may hide a later state with it.
+    /// If a revision was requested: the gap or the damage that may hide a later state with the same revision.
     pub hidden_by: Option<String>,
-    /// For a revision: what has changed from its first state to this one. Known only after a replay.
+    /// If a revision was requested: what has changed from its first state to this one. Known only after a replay.
     pub changes: Changes,
 }
 
@@ -104,8 +103,7 @@ pub async fn find(archive: &Archive, wanted: Wanted) -> Result<RestorePoint, Err
     Search::new(archive, wanted).next().await
 }
 
-/// Waits until it is known whether the wanted state has a rival. A copy of a cluster that has just started looks like its
-/// successor until the original writes again. `on_wait` is called with the most seconds that this takes, if it has to wait.
+/// Waits until it is known whether a competing cluster writes to the folder. A copy that has just started looks like the cluster's successor until the source cluster writes again. Before a wait, `on_wait` is called with its longest duration in seconds.
 ///
 /// # Errors
 /// The bucket failed.
@@ -122,11 +120,11 @@ pub(crate) async fn settle(
         let catalog = Catalog::of_manifests(archive, &mut cache).await?;
         let now = unix_time().max(catalog.bucket_time());
         let timelines = catalog.timelines();
-        let doubtful = choose(&catalog, &timelines, wanted)
+        let uncertain = choose(&catalog, &timelines, wanted)
             .ok()
             .filter(|timeline| timeline.is_latest && !is_of_earlier_term(timeline, wanted.until));
         let left =
-            doubtful.and_then(|timeline| timeline.newest().displaced_at).map_or(0, |at| at + HEARTBEAT - now);
+            uncertain.and_then(|timeline| timeline.newest().displaced_at).map_or(0, |at| at + HEARTBEAT - now);
         deadline = deadline.min(waited + left);
         if waited >= deadline {
             break;
@@ -139,7 +137,7 @@ pub(crate) async fn settle(
     Ok(())
 }
 
-/// Whether a moment is from before the term of the newest writer. A copy shares such moments with its original.
+/// Whether `until` lies before the term of the newest writer. A copy and its source cluster share such states, so it does not matter which of them is selected.
 fn is_of_earlier_term(timeline: &Timeline, until: Until) -> bool {
     let (newest, _) = timeline.newest().end_entry();
     let fulls = timeline.manifests().map(|manifest| (manifest.full.term, manifest.full.moment()));
@@ -167,7 +165,7 @@ impl<'a> Search<'a> {
     /// Excludes the object that `error` names from further routes. Returns other errors.
     pub(crate) fn reject(&mut self, error: Error) -> Result<(), Error> {
         match error.object() {
-            Some(name) if self.rejected.len() < DETOURS && !self.rejected.contains_key(name) => {
+            Some(name) if self.rejected.len() < MAX_AVOIDED && !self.rejected.contains_key(name) => {
                 let why = if error.is_missing() { format!("{name} is missing") } else { error.to_string() };
                 self.rejected.insert(name.to_owned(), why);
                 Ok(())
@@ -176,7 +174,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Completes `found` by the result of its replay.
+    /// Updates `found` with the exact state and the changes that its replay has found.
     pub(crate) fn conclude(&self, found: RestorePoint, reached: Reached) -> Result<RestorePoint, Error> {
         let Reached { state, changes } = reached;
         match self.wanted.until {
@@ -205,7 +203,7 @@ impl<'a> Search<'a> {
             let defects: Defects = missing.clone().into_iter().chain(self.rejected.clone()).collect();
             match self.within(&catalog, &timelines, timeline, &defects).await {
                 Ok(found) => {
-                    // An increment that was uploaded after the first listing is newer than the request.
+                    // Wait for the manifest of an unlisted increment, but only for the first one seen. Later increments are newer than the request.
                     let unlisted = catalog.unlisted(timeline).filter(|_| self.wanted.until == Until::Newest);
                     let Some((name, _)) =
                         unlisted.filter(|(_, last)| found.moment.index < *awaited.get_or_insert(*last))
@@ -232,9 +230,9 @@ impl<'a> Search<'a> {
                     sleep(pause).await;
                     waited += pause;
                 }
-                // Objects may have been pruned between the two listings. Then their manifests are gone now, too.
+                // Objects may have been pruned between the listing of manifests and that of objects. Their manifests are then gone too, so list again.
                 Err(Error::NotCovered(_))
-                    if missing_before.len() < DETOURS
+                    if missing_before.len() < MAX_AVOIDED
                         && missing.keys().any(|name| !missing_before.contains_key(name)) =>
                 {
                     missing_before.extend(missing);
@@ -244,6 +242,7 @@ impl<'a> Search<'a> {
         }
     }
 
+    /// Finds the requested state and its route within `timeline`, avoiding `defects`.
     async fn within(
         &self,
         catalog: &Catalog,
@@ -286,19 +285,19 @@ impl<'a> Search<'a> {
             Until::Entry(index) | Until::Within { index, .. } => Target::Entry(index),
             Until::Newest | Until::Time(_) => Target::Entry(known.map_or(0, |state| state.index)),
         };
-        // Without any readable route, the replay names the key that is missing.
+        // Prefer a route that the given keys can decrypt. If there is none, any route is used, and its replay reports the missing key.
         let unusable: Defects = lacking_keys(self.archive, timeline).chain(defects.clone()).collect();
         let route = timeline.route(target, &unusable).or_else(|| timeline.route(target, defects));
         let route = route.ok_or_else(|| refuse(None))?;
         let moment = match known {
             Some(moment) => moment,
-            None => self.noted_state(&route).await?,
+            None => self.nearest_sample(&route).await?,
         };
-        let rivals = timelines
+        let competitors = timelines
             .iter()
             .filter(|other| other.is_retired && catalog.are_concurrent(&timeline.end, &other.end));
         Ok(RestorePoint {
-            retired_rivals: rivals.map(|other| (other.id, other.last())).collect(),
+            retired_competitors: competitors.map(|other| (other.id, other.last())).collect(),
             timeline: timeline.id,
             is_latest_timeline: timeline.is_latest,
             is_retired_timeline: timeline.is_retired,
@@ -314,8 +313,8 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// The noted state that is nearest to the target of a route. It gives the target its time.
-    async fn noted_state(&self, route: &Route) -> Result<Moment, Error> {
+    /// The time sample that is nearest to the target of a route. It gives the target its time.
+    async fn nearest_sample(&self, route: &Route) -> Result<Moment, Error> {
         let Some((last, earlier)) = route.log.split_last() else { return Ok(route.full.moment()) };
         let before = earlier.last().map_or(route.full.moment(), Part::end);
         let noted = self.archive.read_increment(last).await?.moments;
@@ -346,7 +345,7 @@ pub(crate) fn lacking_keys(archive: &Archive, timeline: &Timeline) -> impl Itera
     })
 }
 
-/// Why the cluster may have had a later state with the revision that a route leads to.
+/// Describes the gap or the damage after the end of `route` that may hide a later state with the same revision.
 fn hidden_by(catalog: &Catalog, timeline: &Timeline, route: &Route, unusable: &Defects) -> Option<String> {
     let end = route.end();
     if route.target != Target::Revision(end.revision) || timeline.is_raised_after(end) {
@@ -369,7 +368,7 @@ fn hidden_by(catalog: &Catalog, timeline: &Timeline, route: &Route, unusable: &D
     damaged.chain(broken.map(|(_, why)| why)).next().cloned().or_else(gap).or_else(unlisted)
 }
 
-/// The one timeline that a request means.
+/// Selects the timeline for a request. Fails with a list of choices unless exactly one matches.
 pub(crate) fn choose<'a>(
     catalog: &Catalog,
     timelines: &'a [Timeline],
@@ -380,7 +379,7 @@ pub(crate) fn choose<'a>(
         let why = if broken.is_empty() { "there are no backups yet".to_owned() } else { broken.join("; ") };
         return Err(Error::NotCovered(why));
     }
-    let has_moment = |timeline: &&Timeline| {
+    let contains_target = |timeline: &&Timeline| {
         let (first, last) = timeline.extent();
         match wanted.until {
             Until::Newest | Until::Entry(_) => false,
@@ -391,13 +390,13 @@ pub(crate) fn choose<'a>(
         }
     };
     let latest: Vec<&Timeline> = timelines.iter().filter(|timeline| timeline.is_latest).collect();
-    // A retired timeline is only selected by its id, and so is an earlier one that may have been a copy.
-    let mut with_moment: Vec<&Timeline> =
-        timelines.iter().filter(|timeline| !timeline.is_retired).filter(has_moment).collect();
-    if with_moment.iter().any(|timeline| timeline.has_rival) {
-        with_moment = timelines
+    // A retired timeline is selected only by its ID. If a matching timeline has a competitor, either may be the copy, so the operator must choose.
+    let mut containing: Vec<&Timeline> =
+        timelines.iter().filter(|timeline| !timeline.is_retired).filter(contains_target).collect();
+    if containing.iter().any(|timeline| timeline.has_competitor) {
+        containing = timelines
             .iter()
-            .filter(|timeline| !timeline.is_retired && (timeline.has_rival || has_moment(timeline)))
+            .filter(|timeline| !timeline.is_retired && (timeline.has_competitor || contains_target(timeline)))
             .collect();
     }
     let mut candidates = match wanted.timeline {
@@ -407,11 +406,11 @@ pub(crate) fn choose<'a>(
                 [timeline.id, timeline.end.name.timeline, timeline.end.name.writer].contains(&id)
             })
             .collect(),
-        None if latest.len() > 1 || with_moment.is_empty() => latest,
-        None => with_moment,
+        None if latest.len() > 1 || containing.is_empty() => latest,
+        None => containing,
     };
     if wanted.timeline.is_some() && candidates.iter().any(|timeline| !timeline.is_retired) {
-        // A retired branch has the id of its timeline too.
+        // The branches of a forked timeline share its ID. Prefer those that are not retired.
         candidates.retain(|timeline| !timeline.is_retired);
     }
     if is_planted(Fault::LastLifeWins) {
@@ -421,7 +420,7 @@ pub(crate) fn choose<'a>(
         ([one], _) => return Ok(one),
         ([], Some(id)) => (format!("there is no timeline {id}"), timelines.iter().collect()),
         ([], None) => ("the latest timeline is retired".to_owned(), timelines.iter().collect()),
-        (all, _) if all.iter().all(|timeline| timeline.is_latest || timeline.has_rival) => {
+        (all, _) if all.iter().all(|timeline| timeline.is_latest || timeline.has_competitor) => {
             ("several clusters with the same ID have written backups at the same time".to_owned(), candidates)
         }
         _ => ("several timelines of the cluster contain this point in time".to_owned(), candidates),
@@ -439,6 +438,7 @@ pub(crate) fn choose<'a>(
     Err(Error::Ambiguous(format!("{why}; choose one:{}", listed.iter().map(line).collect::<String>())))
 }
 
+/// The error for a state that cannot be restored, with its causes and the ranges that can be.
 fn not_covered(
     catalog: &Catalog,
     timelines: &[Timeline],

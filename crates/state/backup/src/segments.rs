@@ -1,7 +1,8 @@
 //! Keeps a round from rewriting the list of all increments since the full backup.
 //!
-//! A manifest with [`length`] increments is *sealed*. The next ones are *segments*: they begin with its last increment, and omit
-//! the earlier ones. Increments have unique names, so a reader can join a segment to any manifest that lists its first one.
+//! A manifest with [`length`] increments is *sealed*. The next manifests are *segments*: each begins with the last increment of the sealed one, and omits the earlier increments. Increments have unique names, so a reader can join a segment to any manifest that lists the segment's first increment.
+//!
+//! The field `FULL` of the file name distinguishes these cases. For a full backup at index 100 and the increments `a` to `f`:
 //!
 //! ```text
 //!   name has FULL = 101      full 100   a b c            sealed
@@ -9,14 +10,13 @@
 //!   name has FULL = e.last   full 100           e f      a segment, which the next round replaces
 //! ```
 //!
-//! A leader publishes a whole manifest again after a survey, before the next full backup, and when it stops. That one replaces the
-//! segments, so only the running backup has any.
+//! A leader publishes a *whole* manifest, which omits nothing, after it has read all manifests, before the next full backup, and when it stops. The whole manifest replaces the segments, so only the newest backup has any.
 //!
 //! A sealed manifest never has the index of the full backup in its name: see `legacy`.
 
 use std::sync::Arc;
 
-use crate::catalog::Entry;
+use crate::catalog::CatalogEntry;
 use crate::manifest::{Manifest, Part};
 
 const LENGTH: usize = 24;
@@ -34,14 +34,14 @@ fn length() -> usize {
     LENGTH
 }
 
-/// Where a manifest begins. Its name encodes this as one index, `FULL`.
+/// Where a manifest's list begins. The file name encodes this as one index, `FULL`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Base {
-    /// At the full backup with this index. The manifest is not sealed.
+    /// The list begins at the full backup with the index `full`, and the manifest is not sealed.
     Open { full: u64 },
-    /// At the full backup with this index.
+    /// The list begins at the full backup with the index `full`, and the manifest is sealed.
     Sealed { full: u64 },
-    /// At the increment that ends with this index, which is at least two after the full backup's.
+    /// The list begins at the increment that ends with the index `shared_last`, which is at least two after the full backup's.
     Segment { shared_last: u64 },
 }
 
@@ -66,12 +66,12 @@ impl Base {
 }
 
 impl Manifest {
-    /// Whether its increments begin at its full backup.
+    /// Whether the manifest lists all increments since its full backup.
     pub(crate) fn is_whole(&self) -> bool {
         self.log.first().is_none_or(|part| part.first <= self.full.index + 1)
     }
 
-    /// Describes a segment that could not be joined.
+    /// The message for a segment that could not be joined, because an earlier manifest is lost.
     pub(crate) fn loss(&self) -> String {
         format!("a manifest that lists incremental backups after {} is lost", self.full.name)
     }
@@ -88,7 +88,7 @@ impl Manifest {
         }
     }
 
-    /// A copy without the first so many increments.
+    /// Returns a copy without the first `omitted` increments. `self` is unchanged afterwards, and is mutable only to avoid cloning them.
     pub(crate) fn segment(&mut self, omitted: usize) -> Manifest {
         let log = std::mem::take(&mut self.log);
         let segment = Manifest { log: log[omitted..].to_vec(), ..self.clone() };
@@ -96,7 +96,7 @@ impl Manifest {
         segment
     }
 
-    /// Continues this manifest with a later segment. False if they do not overlap.
+    /// Continues this manifest with a later segment. Returns false if they do not overlap.
     pub(crate) fn continue_with(&mut self, segment: &Manifest) -> bool {
         let Some(at) = segment.log.first().and_then(|first| self.position(segment, first)) else {
             return false;
@@ -108,18 +108,18 @@ impl Manifest {
         true
     }
 
-    /// Where it lists an increment of a segment.
+    /// The position in this manifest of `part`, which is an increment of `segment`.
     fn position(&self, segment: &Manifest, part: &Part) -> Option<usize> {
         let at = self.log.binary_search_by_key(&part.first, |own| own.first).ok()?;
         (self.log[at].name == part.name && self.full.name == segment.full.name).then_some(at)
     }
 }
 
-/// Prepends the omitted increments to each writer's last segment of a backup. It stays a segment if an earlier one is lost.
-pub(crate) fn join(entries: &mut [Entry]) {
+/// Prepends the omitted increments to each writer's last segment of a backup. If an earlier segment is lost, the result is still a segment.
+pub(crate) fn join(entries: &mut [CatalogEntry]) {
     for at in 0..entries.len() {
         let last = &entries[at];
-        let is_later = |other: &Entry| {
+        let is_later = |other: &CatalogEntry| {
             other.name.writer == last.name.writer
                 && other.follows(&last.name)
                 && other.manifest.full.name == last.manifest.full.name
@@ -128,7 +128,7 @@ pub(crate) fn join(entries: &mut [Entry]) {
             continue;
         }
         let before = |parts: &&[Part]| {
-            entries.iter().find_map(|Entry { manifest, .. }| {
+            entries.iter().find_map(|CatalogEntry { manifest, .. }| {
                 let shared =
                     manifest.position(&last.manifest, parts.first()?).filter(|shared| *shared > 0)?;
                 Some(&manifest.log[..shared])

@@ -1,4 +1,4 @@
-//! One leader in one term: which timeline it writes, and its manifest.
+//! The session of a writer, which is one leader in one term: the timeline that it writes, and its current manifest.
 //!
 //! A leader continues a timeline only if the log has that timeline's last entry. Otherwise it begins a new timeline, which costs a full
 //! backup and never mixes two logs. Every method can be interrupted at any point and called again.
@@ -11,19 +11,19 @@ use time_index::Moment;
 
 use crate::ancestry;
 use crate::archive::Archive;
-use crate::catalog::{Catalog, Entry, beginning_note};
+use crate::catalog::{Catalog, CatalogEntry, beginning_note};
 use crate::control::Status;
 use crate::error::Error;
 use crate::gaps::{self, Gap};
 use crate::increment::{Increment, Outline};
 use crate::liveness;
-use crate::manifest::{Full, Id, MANIFESTS, Manifest, Name, Owner, PUBLISHED, Parent};
+use crate::manifest::{Full, Id, MANIFESTS, Manifest, ManifestName, Owner, PUBLISHED, Parent};
 use crate::planted::{Fault, is_planted};
 use crate::protection::Protection;
 use crate::retention::Retention;
 use crate::search::HEARTBEAT;
 use crate::segments::Base;
-use crate::source::{Beginning, Source, continues, fingerprint, read_log};
+use crate::source::{DataOrigin, Source, continues, fingerprint, read_log};
 use crate::timeline::{Defects, Timeline};
 use crate::times::Uptime;
 use crate::writer::LONGEST_BACKOFF;
@@ -34,7 +34,7 @@ pub(crate) const READ: usize = 512 << 10;
 /// An increment ends after so many bytes, so that a bucket gets it in one request and a replay needs little memory.
 pub(crate) const INCREMENT: usize = 6 << 20;
 
-/// An idle leader publishes its manifest after so many seconds. The alert rules allow twice as many.
+/// The seconds after which an idle leader publishes its manifest again. The alert rules allow twice as many.
 pub(crate) const IDLE_HEARTBEAT: i64 = 300;
 
 /// What one leader writes in one term.
@@ -43,35 +43,36 @@ pub(crate) struct Session {
     pub(crate) writer: Id,
     /// The writer of the newest manifest of this cluster: an earlier leader, until this one has published.
     pub(crate) last_writer: Option<Id>,
-    /// No pruning before this time. A copy of a cluster looks like its successor until the original writes again.
+    /// The time before which nothing is pruned. If this cluster is a copy, its source cluster has written again by then, which reveals the conflict.
     pub(crate) settled_at: Duration,
-    /// The protection of the newest backups, which it continues or replaces, if there are any.
+    /// The protection of the newest backups, which this session continues or replaces, if there are any.
     pub(crate) found: Option<Protection>,
     /// Why the last restore drill of an earlier leader has failed, if it has.
     pub(crate) drill_error: Option<String>,
-    /// The retention that it applies, and records in its manifests.
+    /// The retention that this writer applies, and records in its manifests.
     pub(crate) retention: Option<Retention>,
+    /// This field and `parent`, `unrestored`, `after` and `displaced_at` are copied to the [`Manifest`] fields of the same names.
     history: u32,
     parent: Option<Parent>,
     unrestored: BTreeSet<Id>,
     after: BTreeMap<Id, u64>,
     sequence: u64,
     displaced_at: Option<i64>,
-    /// See [`Manifest::uptime`], and when it was last counted.
+    /// See [`Manifest::uptime`]. It was last updated at `counted_at`.
     uptime: Duration,
     counted_at: Duration,
     /// The manifest that increments are added to; none until there is a usable full backup.
     pub(crate) manifest: Option<Manifest>,
-    /// How many of its increments the next publication omits: see `segments`.
+    /// How many increments of `manifest` the next publication omits: see `segments`.
     pub(crate) omitted: usize,
-    /// The keys of the objects that it had when this writer took it over; none for an object without `stored`.
+    /// The key IDs of the objects that `manifest` had when this writer adopted it. `Some(None)` is an unencrypted object, and `None` is an object of the first release, whose key is not recorded.
     pub(crate) earlier_keys: BTreeSet<Option<Option<String>>>,
     /// An uploaded full backup that has no manifest yet.
     pub(crate) uploaded: Option<Full>,
     /// The file name of the last manifest that was published.
     pub(crate) published: Option<String>,
-    /// Until when nothing is published unless it changes; zero while the manifest has changes.
-    rests_until: Duration,
+    /// The time until which an unchanged manifest is not published again; zero while the manifest has changes.
+    idle_until: Duration,
     /// The path of the last published manifest that omits no increment.
     pub(crate) published_whole: Option<String>,
     /// The gaps of this timeline, and those between it and the one that it continues.
@@ -81,8 +82,8 @@ pub(crate) struct Session {
     /// The timeline of the former leaders, if no log has reached back far enough to continue it.
     predecessor: Option<Id>,
     /// The writers that are known to belong to other clusters.
-    rivals: BTreeSet<Id>,
-    /// The requests for a sign of life to which it has responded by a note.
+    competitors: BTreeSet<Id>,
+    /// The number of request notes to which this writer has responded with a note: see `liveness`.
     responded: Option<usize>,
     /// Whether the member is stopping.
     pub(crate) is_closed: bool,
@@ -108,20 +109,20 @@ impl Session {
                 _ => {}
             }
         }
-        // A log that only passes through the end of a replaced timeline does not revive it, if it may belong to the latest one.
+        // The log may contain the end of a replaced timeline. That timeline is not continued if the log may also belong to the latest one.
         let own = own.filter(|own| own.is_latest || may_be_own.is_none());
-        // Another member of the same timeline has lost its leadership. Any other writer may be the original of this copy.
+        // If this leader continues another member's timeline, that member has only lost its leadership. Any other writer that has not stopped may belong to a source cluster, of which this cluster is a copy.
         let may_still_run = |timeline: &&Timeline| {
             let is_continued = !is_forced && own.is_some_and(|own| own.id == timeline.id);
             let is_succeeded = is_continued && timeline.newest().member != format!("{:x}", source.id());
             timeline.is_latest && !timeline.newest().closed && !timeline.end.name.is_legacy && !is_succeeded
         };
         let before = own.or(may_be_own);
-        let doubt = if before.is_none_or(|timeline| timeline.newest().closed) { 0 } else { HEARTBEAT };
+        let settle_seconds = if before.is_none_or(|timeline| timeline.newest().closed) { 0 } else { HEARTBEAT };
         let is_continued = |one: &&Timeline| own.map_or(one.is_latest, |own| own.id == one.id);
         let mut found = Protection::of_timelines(timelines.iter().filter(is_continued));
         if found.is_none() {
-            found = Protection::of_original(archive, source.beginning()).await?;
+            found = Protection::of_source_cluster(archive, source.beginning()).await?;
         }
         let mut session = Session {
             found,
@@ -129,7 +130,7 @@ impl Session {
             retention: found.and_then(|found| found.retention),
             timeline: Id::of(source.random()),
             writer: Id::of(source.random()),
-            settled_at: source.elapsed() + Duration::from_secs(doubt.unsigned_abs()),
+            settled_at: source.elapsed() + Duration::from_secs(settle_seconds.unsigned_abs()),
             last_writer: before.map(|timeline| timeline.end.name.writer),
             history: catalog.names.iter().map(|name| name.history.saturating_add(1)).max().unwrap_or(0),
             parent: source.beginning().parent,
@@ -148,17 +149,17 @@ impl Session {
             earlier_keys: BTreeSet::new(),
             uploaded: None,
             published: None,
-            rests_until: Duration::ZERO,
+            idle_until: Duration::ZERO,
             published_whole: None,
             gaps: Vec::new(),
             lost_after: None,
             predecessor: None,
-            rivals: BTreeSet::new(),
+            competitors: BTreeSet::new(),
             responded: None,
             is_closed: false,
         };
         if let Some(own) = own.filter(|_| !is_forced) {
-            let Entry { name, manifest } = &own.end;
+            let CatalogEntry { name, manifest } = &own.end;
             (session.timeline, session.history, session.parent) =
                 (name.timeline, name.history, manifest.parent);
             session.adopt(Manifest::clone(manifest));
@@ -167,9 +168,9 @@ impl Session {
             if !is_planted(Fault::ForgetsGaps) {
                 session.gaps.clone_from(&manifest.gaps);
             }
-            // An earlier leader has not recognized these as late manifests of this cluster.
+            // The other latest timelines are competitors, since an earlier leader has not recognized them as late manifests of this cluster.
             let others = timelines.iter().filter(|other| other.is_latest && other.id != own.id);
-            session.rivals = others.map(|other| other.end.name.writer).collect();
+            session.competitors = others.map(|other| other.end.name.writer).collect();
             return Ok(session);
         }
         catalog.names.iter().for_each(|name| session.follow_name(name));
@@ -177,7 +178,7 @@ impl Session {
         if own.is_some() || may_be_own.is_none() {
             session.parent = ancestry::parent(source, &timelines).await?.or(session.parent);
         }
-        // A log that began empty has no more revisions than entries. A forced start has raised the others.
+        // Check whether the cluster has started empty by accident. In a log that began empty, the revision is at most the index. A higher revision comes from a forced start.
         let own_state = source.moments().newest(0);
         if source.beginning().is_unchosen && own_state.revision.unsigned_abs() <= own_state.index {
             session.unrestored.extend(ancestry::unrestored(source, catalog, &timelines).await?);
@@ -185,7 +186,7 @@ impl Session {
             session.unrestored.clear();
         }
         if let Some(timeline) = may_be_own.filter(|_| own.is_none()) {
-            session.succeed(source, timeline);
+            session.record_gap_after(source, timeline);
         }
         let location = source.cluster().get().backups.location.clone();
         if timelines.is_empty() && location.is_some_and(|location| location.follows_loss) {
@@ -200,7 +201,7 @@ impl Session {
             let note = beginning_note(source.moments().newest(0).revision, after);
             archive.objects.put(&format!("{PUBLISHED}/{note}"), Vec::new()).await?;
         }
-        // The original of a restored cluster may have another id. If it runs, it must show that by a manifest.
+        // The source cluster of a restored cluster may have another ID. Request a manifest from each cluster at the URL, which shows whether it is running.
         if session.parent.is_some() {
             for other in archive.neighbours().await {
                 other.request_recheck(&session.timeline.to_string()).await;
@@ -211,17 +212,17 @@ impl Session {
         Ok(session)
     }
 
-    /// Begins after a timeline that this log may continue, but whose last entry no member has any longer.
-    fn succeed(&mut self, source: &impl Source, earlier: &Timeline) {
+    /// Records the gap after `earlier`. This log may continue that timeline, but no member has its last entry any longer.
+    fn record_gap_after(&mut self, source: &impl Source, earlier: &Timeline) {
         self.predecessor = Some(earlier.end.name.timeline);
-        let Beginning { handover, parent, .. } = source.beginning();
+        let DataOrigin { handover, parent, .. } = source.beginning();
         // After a planned promotion, the last leader of the source saves the rest of its timeline.
         if Some(earlier.newest().end().index) <= handover {
             return;
         }
         let last = earlier.last().revision;
         warn_of_gap(last, source.moments().newest(0).revision);
-        // A failover skips billions of revisions, which no cluster has had.
+        // A failover from `earlier` raises the revision by billions. The skipped revisions never existed, so they are not recorded as a gap.
         if parent.is_none_or(|parent| Some(parent.timeline) != self.predecessor) {
             let elapsed = Uptime::of(earlier).total();
             let inherited = earlier.newest().gaps.iter();
@@ -230,7 +231,7 @@ impl Session {
         }
     }
 
-    /// Shows that this leader runs, when it publishes no manifest. A failure does not keep it from making room in a full folder.
+    /// Writes a note that shows that this leader is running, while it publishes no manifest. A failure is ignored, so that the leader can still prune a full folder.
     pub(crate) async fn respond(&mut self, source: &impl Source, archive: &Archive, catalog: &Catalog) {
         let requests = catalog.requests();
         if self.responded != Some(requests)
@@ -240,12 +241,12 @@ impl Session {
         }
     }
 
-    /// Counts the time since the last round. More than a backoff and a slow round means that the process was paused.
+    /// Adds the time since the last round to the uptime. The time is capped, since more than a backoff and a slow round means that the process was paused.
     pub(crate) fn count_uptime(&mut self, now: Duration) {
         self.uptime += (now - std::mem::replace(&mut self.counted_at, now)).min(2 * LONGEST_BACKOFF);
     }
 
-    fn follow_name(&mut self, name: &Name) {
+    fn follow_name(&mut self, name: &ManifestName) {
         let upto = self.after.entry(name.writer).or_default();
         *upto = name.sequence.max(*upto);
     }
@@ -259,8 +260,8 @@ impl Session {
         }
     }
 
-    /// Takes note of other writers. Returns the timelines that compete with this one.
-    pub(crate) async fn meet_others(
+    /// Records which manifests of other writers precede this writer's. Returns the timelines that compete with this one.
+    pub(crate) async fn check_other_writers(
         &mut self,
         source: &impl Source,
         catalog: &Catalog,
@@ -273,14 +274,14 @@ impl Session {
             {
                 continue;
             }
-            // The last manifest of an earlier leader may arrive late. That no log reaches back to it is no evidence of another cluster.
+            // The last manifest of an earlier leader may arrive late. If no log has the entries to compare it with, that is no evidence of another cluster.
             let may_be_late = [Some(self.timeline), self.predecessor].contains(&Some(name.timeline))
-                && !self.rivals.contains(&name.writer)
+                && !self.competitors.contains(&name.writer)
                 && !is_planted(Fault::UnknownMeansRival);
             if continues(source, timeline.newest()).await?.unwrap_or(may_be_late) {
                 self.follow(catalog, timeline);
             } else {
-                self.rivals.insert(name.writer);
+                self.competitors.insert(name.writer);
                 conflicts.push(if name.timeline == self.timeline { name.writer } else { timeline.id });
             }
         }
@@ -296,8 +297,7 @@ impl Session {
         Ok(conflicts)
     }
 
-    /// Whether another member has taken over from this writer, and has saved the entry `index` of this writer's `term`. A copy of
-    /// the cluster takes over too, but has entries of its own term in place of those that were written after it was made.
+    /// Whether a later leader has continued this writer's timeline, and has saved the entry `index` of this writer's `term`. A copy of the cluster continues the timeline too, but its entries since the copy was made have another term.
     pub(crate) async fn is_saved_by_successor(
         &self,
         source: &impl Source,
@@ -327,7 +327,7 @@ impl Session {
         Ok(false)
     }
 
-    /// Gives up the manifest, so that a full backup is written. `restorable` is the last revision that the backups still have.
+    /// Abandons the manifest, so that a full backup is written. `restorable` is the last revision that the backups still have.
     pub(crate) fn give_up_manifest(&mut self, restorable: i64) {
         self.manifest = None;
         self.lost_after = Some(restorable);
@@ -343,9 +343,9 @@ impl Session {
         self.manifest.as_ref().is_some_and(|manifest| manifest.end().index < upto.index)
     }
 
-    /// Whether the published manifest is recent, and lacks nothing but the time since.
+    /// Whether the published manifest is recent, and nothing but the time has changed since.
     pub(crate) fn is_idle(&self, source: &impl Source, status: &Status) -> bool {
-        source.elapsed() < self.rests_until
+        source.elapsed() < self.idle_until
             && !self.is_behind(source.moments().newest(0))
             && self.manifest.as_ref().is_some_and(|manifest| {
                 manifest.drilled == status.drilled && manifest.drill_error == status.drill_error
@@ -371,11 +371,11 @@ impl Session {
         let entries = entries(source, from.index, outline.end.index);
         manifest.log.push(archive.write_increment(outline, entries, Owner::Manifest, source.random()).await?);
         manifest.spans.clear();
-        self.rests_until = Duration::ZERO;
+        self.idle_until = Duration::ZERO;
         Ok(())
     }
 
-    /// Makes the uploaded full backup the one that increments are added to. The present manifest has reached it.
+    /// Makes the uploaded full backup the one that increments are added to. The current manifest must already list the entries up to that backup.
     pub(crate) fn switch(&mut self, cluster: u64) {
         let Some(full) = self.uploaded.take() else { return };
         let uptime = self.uptime.as_secs() as i64;
@@ -404,9 +404,9 @@ impl Session {
         status: &Status,
     ) -> Result<Option<Manifest>, Error> {
         let Some(manifest) = &mut self.manifest else { return Ok(None) };
-        self.rests_until = Duration::ZERO;
+        self.idle_until = Duration::ZERO;
         if self.published.is_none() {
-            // An idle original writes again only once it has seen this manifest.
+            // An idle source cluster writes again only once it has seen this first manifest.
             self.displaced_at = self.displaced_at.map(|at| source.time().clamp(at, at + IDLE_HEARTBEAT));
         }
         let end = manifest.end().index;
@@ -425,7 +425,7 @@ impl Session {
         manifest.after.clone_from(&self.after);
         manifest.unrestored.clone_from(&self.unrestored);
         (manifest.closed, manifest.displaced_at) = (self.is_closed, self.displaced_at);
-        // Raised first, since a write that reports a failure may have happened.
+        // The sequence number is raised before the write, since a write that reports a failure may still have succeeded.
         self.sequence += 1;
         let mut segment = manifest.segment(self.omitted);
         let (file, bytes) = segment.encode(self.timeline, self.writer, self.sequence)?;
@@ -434,7 +434,7 @@ impl Session {
             self.published_whole = Some(format!("{MANIFESTS}/{file}"));
         }
         self.published = Some(file);
-        self.rests_until = source.elapsed() + Duration::from_secs((IDLE_HEARTBEAT - 10).unsigned_abs());
+        self.idle_until = source.elapsed() + Duration::from_secs((IDLE_HEARTBEAT - 10).unsigned_abs());
         self.last_writer = Some(self.writer);
         if segment.is_sealed() {
             self.omitted = manifest.log.len() - 1;
@@ -444,8 +444,8 @@ impl Session {
 
     /// The manifests in `catalog` that a later one of this writer replaces. The catalog is from before the last update, so
     /// each manifest stays for one interval, and readers that have listed it can still read it.
-    pub(crate) fn replaced<'a>(&self, catalog: &'a Catalog) -> Vec<&'a Name> {
-        let is_replaced = |name: &&Name| {
+    pub(crate) fn replaced<'a>(&self, catalog: &'a Catalog) -> Vec<&'a ManifestName> {
+        let is_replaced = |name: &&ManifestName| {
             let full = catalog.entry(catalog.group_of(name)).map(|entry| &entry.manifest.full);
             let sealed = Base::Sealed { full: full.map_or(name.full, |full| full.index) };
             let bases = [name.full, sealed.encode()];
@@ -467,8 +467,7 @@ fn warn_of_gap(from: i64, to: i64) {
     );
 }
 
-/// Measures the next increment of a manifest; none if the log no longer has its entries. Once it has
-/// `bytes`, it ends at the first entry whose revision is known.
+/// Determines the extent and the size of a manifest's next increment. Returns `None` if the log no longer has its entries. Once the increment has `bytes`, it ends at the first entry whose revision is known.
 pub(crate) async fn outline(
     source: &impl Source,
     manifest: &Manifest,

@@ -5,9 +5,9 @@ use std::time::Duration;
 use apply::backups::Change;
 use apply::{Cluster, Published};
 use raft::{Entry, EntryKind, Index, Term};
-use time_index::Moments;
+use time_index::TimeIndex;
 
-use crate::archive::{Archive, Taken};
+use crate::archive::{Archive, PendingFull};
 use crate::attempts::Job;
 use crate::error::Error;
 use crate::manifest::{Manifest, Member, Parent, digest};
@@ -15,7 +15,7 @@ use crate::planted::{Fault, is_planted};
 use crate::timeline::Route;
 use crate::writer::TICK;
 
-/// One member of the cluster.
+/// The member in which the writer runs. The server implements this trait, and so do the tests and the simulator.
 pub trait Source: Send + Sync {
     /// This member's id.
     fn id(&self) -> u64;
@@ -23,12 +23,12 @@ pub trait Source: Send + Sync {
     /// The ids of the other members that are connected.
     fn peers(&self) -> Vec<u64>;
 
-    /// All members, if it knows them.
+    /// All members of the cluster; empty if they are unknown.
     fn members(&self) -> Vec<Member> {
         Vec::new()
     }
 
-    /// Whether another member can lead, responds, and runs a release that registers in the folder.
+    /// Whether another member is expected to register in the folder (see `members`): it can lead, it responds, and its release registers.
     fn should_register(&self, _member: u64) -> impl Future<Output = bool> {
         async { true }
     }
@@ -49,8 +49,8 @@ pub trait Source: Send + Sync {
     /// Commits a change of the record, if this member still leads in `term`. Returns true once the change is applied here.
     fn record(&self, change: Change, term: u64) -> impl Future<Output = bool> + Send;
 
-    /// How this member's data began.
-    fn beginning(&self) -> Beginning;
+    /// Where this member's data came from.
+    fn beginning(&self) -> DataOrigin;
 
     /// The current term, whichever member leads.
     fn term(&self) -> u64 {
@@ -66,11 +66,11 @@ pub trait Source: Send + Sync {
     }
 
     /// Whether this member's data differ from those of a majority. It then writes nothing, not even when it stops.
-    fn is_outvoted(&self) -> bool {
+    fn differs_from_majority(&self) -> bool {
         false
     }
 
-    /// Asks a quorum whether this member still leads in `term`. If so, it has applied all that was committed before the call.
+    /// Confirms with a quorum that this member still leads in `term`. If so, the member has applied all that was committed before the call.
     fn confirm(&self, term: u64) -> impl Future<Output = bool> + Send;
 
     /// Seconds since 1970, by a clock that may be wrong.
@@ -79,11 +79,11 @@ pub trait Source: Send + Sync {
     /// The time since the start, by a clock that never jumps.
     fn elapsed(&self) -> Duration;
 
-    /// Waits.
+    /// Waits for `time`.
     fn sleep(&self, time: Duration) -> impl Future<Output = ()> + Send;
 
     /// Waits for at most `limit`. It returns earlier if the term, the leadership or the peers may have changed, or the log may have
-    /// grown by an increment. A source that cannot tell returns after a second.
+    /// grown by an increment. The default implementation returns after at most a second.
     fn watch(&self, limit: Duration) -> impl Future<Output = ()> + Send {
         self.sleep(limit.min(TICK))
     }
@@ -91,8 +91,8 @@ pub trait Source: Send + Sync {
     /// A random number.
     fn random(&self) -> u64;
 
-    /// The last applied entry, and the times of earlier ones.
-    fn moments(&self) -> &Moments;
+    /// The time index, which has the last applied entry and the times of earlier ones.
+    fn moments(&self) -> &TimeIndex;
 
     /// The bytes that the log has grown by since the member started.
     fn logged(&self) -> u64;
@@ -106,8 +106,7 @@ pub trait Source: Send + Sync {
         bytes: usize,
     ) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, String>> + Send;
 
-    /// As [`Source::read_log`], from the committed entries of the other members that are connected. A member that was replaced, or
-    /// has got a snapshot, lacks entries that the backups still need. An error means that a member may have them, but has not responded.
+    /// Reads like [`Source::read_log`], but from the committed entries of the other connected members. This member lacks entries that the backups still need if it is new, or has installed a snapshot. An error means that a member may have the entries, but has not responded.
     fn read_log_of_peers(
         &self,
         _after: Index,
@@ -116,38 +115,38 @@ pub trait Source: Send + Sync {
         async { Ok(None) }
     }
 
-    /// Begins a full backup.
-    fn take(&self) -> impl Future<Output = Result<Taken, String>> + Send;
+    /// Starts a snapshot of the member's state, for a full backup.
+    fn take(&self) -> impl Future<Output = Result<PendingFull, String>> + Send;
 
-    /// Restores a route in the background, see [`crate::rehearse`], and compares the result with the member's own state.
+    /// Restores a route in the background with [`crate::replay_for_drill`], and compares the result with the member's own state.
     fn drill(&self, archive: &Archive, route: Route) -> impl Future<Output = Result<(), Error>>;
 
     /// Reports that a full backup or a pruning run is complete.
     fn completed(&self, _job: Job) {}
 
-    /// Reports why a job that is due does not start. It is repeated while the job waits.
+    /// Reports why a job that is due does not start. The call is repeated while the job waits.
     fn postponed(&self, _job: Job, _why: &str) {}
 
     /// Reports that no job is due, because this member does not lead.
     fn nothing_due(&self) {}
 }
 
-/// How a member's data began.
+/// Where a member's data came from: a restore, a promotion, a forced start or an empty start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Beginning {
-    /// The state that it was restored from.
+pub struct DataOrigin {
+    /// The state that the member was restored from.
     pub parent: Option<Parent>,
-    /// Whether it was restored, also if from a snapshot file, which names no parent. A promotion is no restore.
+    /// Whether the member was restored, even from a snapshot file, which names no parent. A promotion does not count.
     pub is_restored: bool,
     /// Whether this process was started with `--force-new-cluster`.
     pub is_forced: bool,
-    /// The entry at which a planned promotion has made this cluster.
+    /// The index of the entry at which a planned promotion has created this cluster.
     pub handover: Option<u64>,
-    /// Whether no operator has chosen it: by a restore, a promotion, a forced start or `--allow-empty-start`.
+    /// True unless an operator has chosen the initial state, by a restore, a promotion, a forced start or `--allow-empty-start`.
     pub is_unchosen: bool,
 }
 
-/// How far a fingerprint looks back for a request.
+/// The most entries that a fingerprint searches backwards for a request.
 const LOOK_BACK: u64 = 256;
 
 /// Reads this member's log, or that of another member if this one begins later. It waits for entries that a quorum has committed
@@ -177,7 +176,7 @@ pub(crate) async fn entry_at(source: &impl Source, index: u64) -> Result<Option<
     Ok(read_log(source, (index - 1, index), 0).await?.and_then(|(_, mut entries)| entries.pop()))
 }
 
-/// Whether an entry carries a random ID.
+/// Whether an entry is a request, and so contains a random request ID.
 pub(crate) fn is_request(entry: &Entry) -> bool {
     entry.kind == EntryKind::Normal && !entry.data.is_empty()
 }

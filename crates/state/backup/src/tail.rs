@@ -1,11 +1,9 @@
-//! What a stopping member has applied beyond the newest manifest.
+//! Saves the entries that a stopping member has applied beyond the newest manifest.
 //!
 //! A write is acknowledged only by a member that has applied it, and applied entries are committed. So no write is missing once each
-//! member has saved what it has applied, in whichever order they stop, and whether one leads or not.
+//! member has saved what it has applied, in whichever order they stop, and whether or not there is a leader.
 //!
-//! Only a leader may publish a manifest, since those of two writers look like two clusters. So a member uploads a *tail*: increments,
-//! and then a note that lists them. A reader adds it to a timeline while it continues the manifests. Tails need no order among
-//! themselves, and the next increment of a leader makes them unnecessary.
+//! Only a leader may publish a manifest, since manifests of two concurrent writers look like two clusters. So a member uploads a *tail*: increments, and then a note that lists them. A reader adds the tail to a timeline as long as it reaches beyond that timeline's manifests. Tails need no order among themselves, and the next increment of a leader makes them unnecessary.
 //!
 //! ```text
 //! CLUSTER/log/FIRST-LAST-TERM-UNIQUE-TIMELINE.tail
@@ -21,7 +19,7 @@ use time_index::Moment;
 
 use crate::archive::Archive;
 use crate::error::Error;
-use crate::manifest::{Id, Manifest, Name, Owner, PUBLISHED, Part, digest};
+use crate::manifest::{Id, Manifest, ManifestName, Owner, PUBLISHED, Part, digest};
 use crate::planted::{Fault, is_planted};
 use crate::protection::require_key;
 use crate::session::{INCREMENT, entries, outline};
@@ -31,38 +29,38 @@ use crate::timeline::Timeline;
 /// The note of a tail.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Tail {
-    /// Its file name.
+    /// The note's file name.
     #[serde(skip)]
     pub(crate) file: String,
-    /// The file name of the manifest that it continues.
+    /// The file name of the manifest that the tail continues.
     after: String,
-    /// The last entry of that manifest and the first one of each later term, with their terms.
+    /// The index and the term of that manifest's last entry, and of the first entry of each later term.
     terms: Vec<(u64, u64)>,
     /// The increments, in order and without gaps.
     pub(crate) log: Vec<Part>,
 }
 
-/// What the file name of a note says.
-pub(crate) struct NoteName {
+/// The fields of the file name of a tail's note.
+pub(crate) struct TailNoteName {
     pub(crate) timeline: Id,
     /// The last entry of the tail.
     pub(crate) last: u64,
 }
 
-impl NoteName {
+impl TailNoteName {
     /// Returns the file name of the note that has these bytes.
     fn encode(&self, bytes: &[u8]) -> String {
         format!("tail-{}-{:020}-{}", self.timeline, self.last, &digest(bytes)[..16])
     }
 
-    pub(crate) fn parse(file: &str) -> Option<NoteName> {
+    pub(crate) fn parse(file: &str) -> Option<TailNoteName> {
         let mut words = file.strip_prefix("tail-")?.split('-');
-        Some(NoteName { timeline: words.next()?.parse().ok()?, last: words.next()?.parse().ok()? })
+        Some(TailNoteName { timeline: words.next()?.parse().ok()?, last: words.next()?.parse().ok()? })
     }
 }
 
 impl Tail {
-    /// None if the note is missing or damaged. Its increments then count as lacking their manifest.
+    /// Reads the note `file`. Returns `None` if it is missing or damaged, and its increments then count as lacking their manifest.
     pub(crate) async fn read(archive: &Archive, file: &str) -> Result<Option<Tail>, Error> {
         let bytes = match archive.objects.get(&format!("{PUBLISHED}/{file}")).await {
             Err(error) if error.is_missing() => return Ok(None),
@@ -73,10 +71,9 @@ impl Tail {
         Ok(tail.map(|tail| Tail { file: file.to_owned(), ..tail }))
     }
 
-    /// Whether it has entries after the manifests of `timeline`, and belongs to their log. A leader may have published more since the
-    /// tail was begun. That leader could be a copy's, but then its last entry has another term.
+    /// Whether this tail has entries after the manifests of `timeline`, and belongs to the same log. A leader may have published more since the tail was begun. If that leader belongs to a copy of the cluster, its last entry has another term than the tail has at that index.
     pub(crate) fn continues(&self, timeline: &Timeline) -> bool {
-        let Some((note, base)) = NoteName::parse(&self.file).zip(Name::parse(&self.after)) else {
+        let Some((note, base)) = TailNoteName::parse(&self.file).zip(ManifestName::parse(&self.after)) else {
             return false;
         };
         let (manifest, own) = (timeline.furthest(), &timeline.end);
@@ -89,19 +86,18 @@ impl Tail {
     }
 }
 
-/// Makes sure that the backups have the entries up to `applied`. `names` has the manifests to look at, each writer's in order. `saved`
-/// is raised to the last state that they are found to have.
+/// Makes sure that the backups have the entries up to `applied`. `names` are the manifests to consider, each writer's in order. `saved` is set to the last state that the backups are found to have.
 ///
 /// A copy of the cluster may write to the same folder, with the same indexes and higher revisions. So a manifest counts only if its
 /// entries are those of this member's log.
 pub(crate) async fn save(
     source: &impl Source,
     archive: &Archive,
-    names: &[Name],
+    names: &[ManifestName],
     applied: Moment,
     saved: &mut Option<Moment>,
 ) -> Result<(), Error> {
-    // Of each writer, the last manifest that does not begin after this member's state. A follower may be behind the backups.
+    // The candidates are each writer's last manifest that does not begin after this member's state. A follower may be behind the backups.
     let of_writers = names.chunk_by(|one, other| one.writer == other.writer);
     let mut candidates =
         Vec::from_iter(of_writers.filter_map(|own| own.iter().rfind(|name| name.full <= applied.index)));
@@ -169,7 +165,7 @@ async fn has_own_entries(
 async fn write(
     source: &impl Source,
     archive: &Archive,
-    (name, mut manifest): (&Name, Manifest),
+    (name, mut manifest): (&ManifestName, Manifest),
     applied: Moment,
 ) -> Result<(), Error> {
     require_key(source, &archive.keys, manifest.is_encrypted())?;
@@ -180,7 +176,7 @@ async fn write(
         terms.extend(entries.iter().map(|entry| (entry.index.0, entry.term.0)));
         terms.dedup_by_key(|(_, term)| *term);
     }
-    // A member without a quorum may stop long after its cluster has, and even after the restore.
+    // Date the tail by the last time at which its state was known to be current, not by the present time. A member without a quorum may stop long after its cluster has, and even after a restore.
     let noted = source.moments().between(base.index, applied.index).last().map(|noted| noted.time);
     let current =
         source.moments().spans(applied.index, applied.index).into_iter().filter(|span| !span.is_inferred);
@@ -201,6 +197,6 @@ async fn write(
     let tail =
         Tail { file: String::new(), after: name.file.clone(), terms, log: manifest.log.split_off(listed) };
     let bytes = serde_json::to_vec(&tail).map_err(Error::local)?;
-    let file = NoteName { timeline: name.timeline, last: applied.index }.encode(&bytes);
+    let file = TailNoteName { timeline: name.timeline, last: applied.index }.encode(&bytes);
     archive.objects.put(&format!("{PUBLISHED}/{file}"), bytes).await
 }

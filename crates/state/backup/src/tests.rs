@@ -11,7 +11,7 @@ mod first_release;
 mod jobs;
 mod losses;
 mod model;
-mod originals;
+mod source_clusters;
 mod outages;
 mod protection;
 mod replay;

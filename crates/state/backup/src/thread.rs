@@ -1,4 +1,4 @@
-//! Reads backups beside a runtime that must stay responsive.
+//! Runs work on backups on a separate thread, so that the caller's async runtime stays responsive.
 
 use api::limits::TXN_STACK_BYTES;
 use tokio::runtime::Builder;
@@ -6,11 +6,11 @@ use tokio::sync::oneshot;
 
 use crate::error::Error;
 
-/// Runs `work` on a thread that may block, with the stack that the replay of nested transactions needs. A caller that gives up
+/// Runs `work` on a thread that may block, with the stack that the replay of nested transactions needs. A caller that drops the future
 /// does not wait for it.
 ///
 /// # Errors
-/// That of the work, or its thread has failed.
+/// `work` has failed, or its thread could not start or has panicked.
 pub async fn on_thread<T: Send + 'static>(
     work: impl AsyncFnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {

@@ -7,30 +7,30 @@ use std::collections::BTreeMap;
 
 use time_index::{Moment, time_text};
 
-use crate::catalog::Entry;
+use crate::catalog::CatalogEntry;
 use crate::manifest::{Full, Id, Manifest, Part};
 use crate::planted::{Fault, is_planted};
 use crate::tail::Tail;
 
-/// Objects that cannot be used, with the cause.
+/// The names of the objects that cannot be used, each with the cause.
 pub(crate) type Defects = BTreeMap<String, String>;
 
-/// The backups of a cluster from its founding, a restore or a forced new cluster on.
+/// The backups of one Raft log, which begins when a cluster is created, restored or forced.
 #[derive(Clone, Debug)]
 pub struct Timeline {
-    /// The id by which an operator selects it.
+    /// The ID by which an operator selects the timeline.
     pub id: Id,
-    /// True if no later timeline has replaced it.
+    /// True if no later timeline has replaced this one.
     pub is_latest: bool,
-    /// True if an operator has retired it.
+    /// True if an operator has retired the timeline.
     pub is_retired: bool,
     /// True if another timeline was written at the same time, and is not retired. Either may be the copy.
-    pub has_rival: bool,
+    pub has_competitor: bool,
     /// The newest manifest.
-    pub(crate) end: Entry,
+    pub(crate) end: CatalogEntry,
     /// All manifests. Several writers may have one for the same full backup.
-    pub(crate) entries: Vec<Entry>,
-    /// The tails that continue them.
+    pub(crate) entries: Vec<CatalogEntry>,
+    /// The tails that continue the manifests.
     pub(crate) tails: Vec<Tail>,
 }
 
@@ -44,7 +44,7 @@ pub enum Target {
 }
 
 impl Target {
-    /// Whether the entries after `state` are of no use for this one.
+    /// Whether a replay that has reached `state` needs no further entries for this target.
     pub(crate) fn ends_by(self, state: Moment) -> bool {
         match self {
             Target::Entry(index) => state.index >= index,
@@ -69,7 +69,7 @@ pub struct Route {
     pub full: Full,
     /// The increments, in order. The last one may continue after the state.
     pub log: Vec<Part>,
-    /// The state.
+    /// The state to which the route leads.
     pub target: Target,
 }
 
@@ -80,19 +80,19 @@ impl Route {
         Route { full: manifest.full.clone(), log: manifest.log.clone(), target }
     }
 
-    /// The state after its last object.
+    /// The state after the route's last object.
     pub fn end(&self) -> Moment {
         self.log.last().map_or(self.full.moment(), Part::end)
     }
 }
 
 impl Timeline {
-    pub(crate) fn new(id: Id, end: Entry, mut entries: Vec<Entry>, is_latest: bool) -> Timeline {
+    pub(crate) fn new(id: Id, end: CatalogEntry, mut entries: Vec<CatalogEntry>, is_latest: bool) -> Timeline {
         entries.sort_by_key(|entry| {
             let Manifest { full, log, .. } = &*entry.manifest;
             (full.index, full.name.clone(), entry.name.last, entry.name == end.name, log.len())
         });
-        Timeline { id, is_latest, is_retired: false, has_rival: false, end, entries, tails: Vec::new() }
+        Timeline { id, is_latest, is_retired: false, has_competitor: false, end, entries, tails: Vec::new() }
     }
 
     /// The newest manifest.
@@ -102,8 +102,8 @@ impl Timeline {
 
     /// The longest manifest of each full backup, the oldest first.
     pub fn manifests(&self) -> impl DoubleEndedIterator<Item = &Manifest> {
-        let same_full = |one: &Entry, other: &Entry| one.manifest.full.name == other.manifest.full.name;
-        self.entries.chunk_by(same_full).filter_map(<[Entry]>::last).map(|entry| &*entry.manifest)
+        let same_full = |one: &CatalogEntry, other: &CatalogEntry| one.manifest.full.name == other.manifest.full.name;
+        self.entries.chunk_by(same_full).filter_map(<[CatalogEntry]>::last).map(|entry| &*entry.manifest)
     }
 
     /// The first and the last state, whether those in between can be restored or not.
@@ -126,12 +126,12 @@ impl Timeline {
             .unwrap_or(self.furthest().end())
     }
 
-    /// The increments of its tails.
+    /// The increments of the timeline's tails.
     pub(crate) fn tail_parts(&self) -> impl Iterator<Item = &Part> {
         self.tails.iter().flat_map(|tail| &tail.log)
     }
 
-    /// One of its manifests, continued by the longest tail if it is the furthest one.
+    /// Returns a copy of `manifest`. If that manifest reaches furthest in the timeline, the increments of the longest tail are appended.
     pub(crate) fn with_tail(&self, manifest: &Manifest) -> Manifest {
         let (mut whole, end) = (manifest.clone(), manifest.end().index);
         let longest = self.tails.iter().max_by_key(|tail| tail.log.last().map(|part| part.last));
@@ -140,7 +140,7 @@ impl Timeline {
         whole
     }
 
-    /// The usable increments, each once, by their first entry.
+    /// The usable increments without duplicates, sorted by their first entry.
     pub(crate) fn parts(&self, defects: &Defects) -> Vec<&Part> {
         let all = self.entries.iter().flat_map(|entry| &entry.manifest.log).chain(self.tail_parts());
         let mut parts: Vec<&Part> = all.filter(|part| !defects.contains_key(&part.name)).collect();
@@ -153,8 +153,7 @@ impl Timeline {
         self.manifests().map(|manifest| &manifest.full).filter(|full| !defects.contains_key(&full.name))
     }
 
-    /// The shortest route to `target`, if there is one. That to a revision passes all its states, as far as no gap divides them, so
-    /// that the replay finds the same changes whenever the full backups were made.
+    /// The shortest route to `target`, if there is one. A route to a revision passes all states of that revision, unless a gap divides them. The replay then finds the same changes regardless of when the full backups were made.
     pub(crate) fn route(&self, target: Target, defects: &Defects) -> Option<Route> {
         let has_target = |(from, to): &(Moment, Moment)| match target {
             Target::Entry(index) => (from.index..=to.index).contains(&index),
@@ -178,7 +177,7 @@ impl Timeline {
         Some(route)
     }
 
-    /// Whether a listed state shows that the entry after `state` has raised the revision, since all entries up to that one have.
+    /// Whether the entry after `state` is known to have raised the revision. That follows from a later listed state whose revision has grown by as much as its index.
     pub(crate) fn is_raised_after(&self, state: Moment) -> bool {
         let fulls = self.manifests().map(|manifest| manifest.full.moment());
         let mut known = self.parts(&Defects::new()).into_iter().map(Part::end).chain(fulls);
@@ -195,7 +194,7 @@ impl Timeline {
         for full in self.fulls(defects) {
             if ranges.last().is_none_or(|(_, end)| end.index < full.index) {
                 let end = following(&parts, full.index).last().map_or(full.moment(), Part::end);
-                // A manifest knows for how long its last state stayed current.
+                // Prefer a manifest's end, which records until when the last state stayed current.
                 let known = self.manifests().map(Manifest::end).rfind(|known| known.index == end.index);
                 ranges.push((full.moment(), known.unwrap_or(end)));
             }

@@ -1,7 +1,6 @@
-//! Finds the state of a time in the spans that leaders have stored with their increments.
+//! Finds the state that was current at a given time, in the spans that leaders have stored with their increments. Also computes a timeline's uptime.
 //!
-//! Each span stands for itself: one member saw one state during these seconds. So a missing increment makes times unknown,
-//! but cannot shift other times. `ClockHistory` decides which times a wrong clock has made unreliable.
+//! Each span is independent evidence: one member saw one state during these seconds. So a missing increment makes times unknown, but cannot shift other times. An *inferred* span was not observed, and is used only if no observed one matches. `ClockHistory` decides which times a wrong clock has made unreliable.
 
 use std::cell::OnceCell;
 
@@ -14,7 +13,7 @@ use crate::manifest::{Manifest, Part};
 use crate::planted::{Fault, is_planted};
 use crate::timeline::{Defects, Target, Timeline};
 
-/// The state that was current at `time`. The inner error says why that is not known.
+/// The state that was current at `time`. The inner error explains why that is not known.
 pub(crate) async fn state_at(
     archive: &Archive,
     timeline: &Timeline,
@@ -74,8 +73,7 @@ pub(crate) fn periods(timeline: &Timeline) -> Vec<Period> {
 }
 
 impl Timeline {
-    /// The first and the last second of each period within a [range](Timeline::ranges) in which a time selects no state, although
-    /// revisions do.
+    /// The intervals within a restorable [range](Timeline::ranges) in which a state can be selected by revision, but not by time. Each is given by its first and last second.
     pub fn unknown_times(&self, (from, to): (Moment, Moment)) -> Vec<(i64, i64)> {
         let begin = legacy::last_time(self).map_or(from.time, |time| time.max(from.time));
         ClockHistory::new(periods(self), unix_time()).unknown(begin, to.time)
@@ -85,8 +83,9 @@ impl Timeline {
 /// For how long the cluster of a timeline is known to have run. Neither downtime nor a jump of the clock is part of it.
 pub(crate) struct Uptime<'a> {
     timeline: &'a Timeline,
-    /// The highest count of any leader.
+    /// The highest uptime that any manifest records.
     counted: Option<i64>,
+    /// The estimate for old manifests that record no uptime.
     observed: OnceCell<Observed>,
 }
 
@@ -101,7 +100,7 @@ impl Uptime<'_> {
         self.counted.unwrap_or_else(|| self.observed_after(0))
     }
 
-    /// The seconds since the last moment of a manifest.
+    /// The uptime in seconds since the last state of `manifest`.
     pub(crate) fn since(&self, manifest: &Manifest) -> i64 {
         match self.counted.zip(manifest.uptime) {
             Some((now, then)) => now - then,
@@ -114,7 +113,7 @@ impl Uptime<'_> {
     }
 }
 
-/// The span that has `time`.
+/// Returns the state of the span that contains `time`, if there is one. Fails if a wrong clock has given that time to two revisions.
 fn choose(
     spans: &[Span],
     parts: &[&Part],
@@ -124,7 +123,7 @@ fn choose(
     let observed = || spans.iter().filter(|span| !span.is_inferred);
     let matching = || observed().filter(|span| span.contains(time));
     if let Some(first) = matching().min_by_key(|span| span.index) {
-        // Around a change of leader, two members have noted the same entries at slightly different times.
+        // Around a change of leader, two members have recorded the same entries at slightly different times. Only a larger difference is a conflict.
         let is_other = |span: &&Span| {
             span.revision != first.revision
                 && (time - span.from > RESOLUTION || first.until - time > RESOLUTION)
@@ -139,7 +138,7 @@ fn choose(
         };
     }
     let before = observed().filter(|span| span.until < time).max_by_key(|span| (span.until, span.index));
-    let is_seam = |before: &&Span| {
+    let is_leader_change = |before: &&Span| {
         observed().any(|next| {
             next.from > time && next.from - before.until <= RESOLUTION && next.index >= before.index
         })
@@ -147,16 +146,17 @@ fn choose(
     let is_usable =
         |span: &&Span| span.contains(time) && history.admits(**span) && legacy::is_plausible(span, parts);
     let inferred = || spans.iter().find(is_usable);
-    Ok(before.filter(is_seam).or_else(inferred).map(Span::moment))
+    Ok(before.filter(is_leader_change).or_else(inferred).map(Span::moment))
 }
 
+/// Explains to the operator why no state is known for `time`.
 fn unknown(timeline: &Timeline, spans: &[Span], time: i64) -> String {
     let (first, last) = timeline.extent();
     if time < first.time {
         return "that time is before the first backup".to_owned();
     }
     if time > last.time {
-        // The newest state may have the operator's mistake a few seconds from now.
+        // The advice names a fixed revision, because the newest state may include the operator's mistake a few seconds from now.
         return format!(
             "the backups end at {}; for their newest state, give revision {} instead of the time (for a \
              restore, also add --index {})",

@@ -1,4 +1,4 @@
-//! Chooses the state for `--restore-if-empty`. No operator reads the result before clients do, so it has three properties:
+//! Chooses the state for `--restore-if-empty`. No operator checks the result before clients use it, so such an *unattended* restore has three properties:
 //!
 //! 1. **It is never empty by accident.** An empty cluster needs a store that accepts a write, and in which no machine sees backups
 //!    that are not retired.
@@ -20,34 +20,34 @@ use crate::manifest::{FULLS, Id, LOGS, Member, cluster_folder};
 use crate::planted::{Fault, is_planted};
 use crate::relatives::Relatives;
 use crate::search::{Until, Wanted, choose, find};
-use crate::standing::check_choice;
+use crate::protected_timelines::check_choice;
 
 /// The object by which a machine shows that it can write backups.
 const WRITE_TEST: &str = "write-test";
 
 /// A machine that starts without data.
 pub trait EmptyMachine {
-    /// Whether it, or another machine of its `--join`, has the name or a peer URL of this member.
+    /// Whether this machine, or another machine of its `--join`, has the name or a peer URL of `member`.
     fn replaces(&self, member: &Member) -> bool;
 
     /// The ID and the members of the cluster that responds at a peer URL.
     fn cluster_at(&self, url: &str) -> impl Future<Output = Option<(u64, Vec<Member>)>>;
 
-    /// Why another machine of `--join` does not agree that there are no backups.
+    /// Queries the other machines of `--join`. Returns the reason if one does not confirm that there are no backups.
     fn objection(&self) -> impl Future<Output = Option<String>>;
 
-    /// Records durably that it restores nothing from this store, for this reason, until an operator decides.
+    /// Places a *hold*: records durably, with the reason, that this machine restores nothing from this store until an operator decides.
     fn hold(&self, reason: &str) -> Result<(), Error>;
 
-    /// Fails if there is such a record.
+    /// Fails if this machine has a hold.
     fn check_not_held(&self) -> Result<(), Error>;
 }
 
 /// The state that an unattended restore continues.
 pub struct Unattended {
-    /// The state.
+    /// The selected cluster and state.
     pub choice: Choice,
-    /// What the store had when it was chosen.
+    /// The store's contents when the state was selected.
     seen: Vec<(Archive, Catalog)>,
 }
 
@@ -55,7 +55,7 @@ impl Store {
     /// The last published state of a cluster that has stopped. None if an empty cluster may begin.
     ///
     /// # Errors
-    /// Why the machine must wait.
+    /// The machine must wait and retry. The error gives the reason.
     pub async fn unattended(&self, machine: &impl EmptyMachine) -> Result<Option<Unattended>, Error> {
         machine.check_not_held()?;
         let seen = self.read().await?;
@@ -83,7 +83,7 @@ impl Store {
     /// Checks that the cluster has not returned while its state was restored.
     ///
     /// # Errors
-    /// It has, or the bucket failed.
+    /// The cluster has returned, or the bucket failed.
     pub async fn confirm(&self, chosen: &Unattended, machine: &impl EmptyMachine) -> Result<(), Error> {
         self.check_unchanged(&chosen.seen, machine).await
     }
@@ -119,7 +119,7 @@ impl Store {
             }
             Ok(_) => return Ok(None),
             Err(Error::Ambiguous(why) | Error::NotCovered(why)) => {
-                // The rest is advice for the command.
+                // Keep only the first clause of the message. The rest is advice for `cairn restore`.
                 format!(
                     "wait for an operator instead of restoring: {}",
                     why.replace(". ", ";").split(';').next().unwrap_or_default()
@@ -163,7 +163,7 @@ impl Store {
         let (_, catalog) =
             all.iter().find(|(one, _)| one.cluster == archive.cluster).expect("it is one of these");
         if let Some((_, why)) = catalog.broken_heads().next() {
-            // The search lists what can still be restored.
+            // The error of `find` is preferred, since it lists what can still be restored.
             find(&archive, Until::Newest.into()).await?;
             return Err(Error::NotCovered(why.clone()));
         }
@@ -193,7 +193,7 @@ impl Store {
         }))
     }
 
-    /// Asks for a sign of life under each ID, unless a restore has replaced it and even an idle leader would have written since.
+    /// Fails if a cluster responds to a request for a sign of life (see `liveness`). A cluster ID is skipped if a restore has replaced it, and even an idle leader would have written since.
     async fn check_stopped(
         &self,
         all: &[(Archive, Catalog)],
@@ -213,6 +213,7 @@ impl Store {
         try_join_all(checks).await.map(drop)
     }
 
+    /// Fails if a cluster has written backups since `seen` was read, or responds at a peer URL.
     async fn check_unchanged(
         &self,
         seen: &[(Archive, Catalog)],
@@ -236,8 +237,7 @@ impl Store {
     }
 }
 
-/// False if the cluster was lost before its first manifest. Pruning removes the note of the beginning right after that manifest, so
-/// objects without either have lost theirs.
+/// Whether the cluster has published a manifest. Fails if the folder has backup files, but neither a manifest nor the note that a first timeline has begun: pruning removes that note only after the first manifest, so the manifests must have been lost.
 async fn has_published(archive: &Archive, catalog: &Catalog) -> Result<bool, Error> {
     let is_beginning = catalog.markers.keys().any(|file| matches!(parse_beginning(file), Some((_, ""))));
     let has = async |folder| archive.objects.list(folder).await.map(|objects| !objects.is_empty());
@@ -251,7 +251,7 @@ async fn has_published(archive: &Archive, catalog: &Catalog) -> Result<bool, Err
     Ok(!catalog.names.is_empty())
 }
 
-/// Whether the cluster lives on under another ID.
+/// Whether a restore has continued the cluster under another ID.
 fn is_replaced((archive, catalog): &(Archive, Catalog), relatives: &Relatives) -> bool {
     !catalog.awaits_first_backup()
         && relatives.successor(archive.cluster).is_some_and(|new| new != archive.cluster)
@@ -291,7 +291,9 @@ async fn check_unwritten(
     refuse(archive, &members, "writes to this --backup-url", machine)
 }
 
-/// A cluster on other machines may only be restarting when it is silent later. One that this machine replaces is gone then.
+/// Returns the error that a cluster is running, for which `sign` is the evidence.
+///
+/// If the cluster runs on other machines, this also places a hold, since a later silence may only be a restart of that cluster. If this machine replaces one of its members, a later silence means that the cluster is gone.
 fn refuse(
     archive: &Archive,
     members: &[Member],
@@ -316,6 +318,7 @@ fn refuse(
     )))
 }
 
+/// Logs the writes that an unattended restore cannot include.
 async fn log_left_out(archive: &Archive) -> Result<(), Error> {
     let (catalog, folder) = (Catalog::load(archive).await?, cluster_folder(archive.cluster));
     if catalog.awaits_first_backup() {

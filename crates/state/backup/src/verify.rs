@@ -13,22 +13,21 @@ use crate::manifest::{Id, Manifest, PUBLISHED};
 use crate::planted::{Fault, is_planted};
 use crate::prune::expired;
 use crate::replay::{Progress, Replay, cannot_write};
-use crate::room::Room;
+use crate::budget::Budget;
 use crate::search::{Until, Wanted, choose, find};
 use crate::timeline::Target;
 
 /// The result of [`verify`].
 #[derive(Debug, Default)]
 pub struct Verified {
-    /// What was restored, one line each.
+    /// One line for each backup that was restored.
     pub lines: Vec<String>,
     /// What is damaged or missing.
     pub problems: Vec<String>,
 }
 
 /// Restores full backups with all their increments, and compares each full backup with the state that the previous one and the
-/// log between them lead to. Restores the newest two backups of the latest timelines, or `all` backups of all timelines. Of the
-/// others that the retention keeps, it checks that their objects exist.
+/// log between them lead to. Restores the newest two backups of the latest timelines, or `all` backups of all timelines. For the other backups that the retention keeps, only the existence of their objects is checked.
 ///
 /// # Errors
 /// The bucket or the disk failed, or a key is missing. Damage is no error, but a part of the result.
@@ -96,7 +95,7 @@ pub async fn verify(
     verified.problems.dedup();
     let (others, mut losses) = list_others(&catalog, timeline, &restored);
     if !losses.is_empty() {
-        // Pruning may have deleted them between the two listings.
+        // Pruning may have deleted the objects after their manifests were read, so list again.
         let (_, lasting) = list_others(&Catalog::load(archive).await?, timeline, &restored);
         losses.retain(|loss| lasting.contains(loss));
     }
@@ -112,8 +111,7 @@ pub async fn verify(
     Ok(verified)
 }
 
-/// Checks the backups that the retention keeps and that were not `restored` against the listing. Returns their number, and what
-/// they have lost. A bucket's lifecycle rule may remove the expired ones.
+/// Checks against the listing those backups that the retention keeps and that are not in `restored`. Returns their number, and a message for each one that lacks an object. Expired backups are skipped, since a bucket's lifecycle rule may have removed them.
 fn list_others(
     catalog: &Catalog,
     only: Option<Id>,
@@ -153,7 +151,7 @@ async fn check(
     let (name, end) = (&manifest.full.name, manifest.end());
     let work = tempfile::tempdir_in(scratch).map_err(cannot_write(scratch))?;
     let mut replay =
-        Replay::download(archive, &manifest.full, work.path(), Room::Unlimited, progress).await?;
+        Replay::download(archive, &manifest.full, work.path(), Budget::Unlimited, progress).await?;
     if expected.is_some() && expected != Some(replay.hash()?) {
         return Err(Error::damaged(
             name,

@@ -1,4 +1,4 @@
-//! Finds the file system that a directory is on, in Linux's table of mounts.
+//! Finds the file system that a directory is on, in Linux's table of mounts. `location` uses this to distinguish an unmounted share from an emptied one.
 
 use std::path::{Path, PathBuf};
 
@@ -6,12 +6,12 @@ use apply::backups::Volume;
 
 use crate::manifest::digest;
 
-/// The file system of a directory, whose path has no symbolic links. None on a system without that table.
+/// The file system of `dir`, which must be a path without symbolic links. `None` on a system without `/proc/self/mountinfo`.
 pub(crate) fn of(dir: &Path) -> Option<Volume> {
     in_table(&String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo").ok()?), dir)
 }
 
-/// The ID is the same on all machines that mount a share under the same name, and differs from that of the bare mount point.
+/// Finds the file system of `dir` in the text of the mount table. The resulting ID is the same on all machines that mount a share under the same name, and differs from the ID of the bare mount point.
 fn in_table(table: &str, dir: &Path) -> Option<Volume> {
     let mounts = Vec::from_iter(table.lines().filter_map(Mount::parse));
     let above = || mounts.iter().filter(|mount| dir.starts_with(&mount.point));
@@ -57,7 +57,7 @@ impl Mount<'_> {
     }
 }
 
-/// The table has octal escapes for these four characters.
+/// Decodes the table's octal escapes for space, tab, newline and backslash.
 fn unescape(path: &str) -> PathBuf {
     path.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\").into()
 }

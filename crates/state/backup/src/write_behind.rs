@@ -1,4 +1,4 @@
-//! Writes the store of a replay on another thread, while the next entries are applied.
+//! Flushes and compacts the store of a replay on another thread, while the next entries are applied.
 
 use std::thread::{Builder, JoinHandle};
 
@@ -10,14 +10,14 @@ use crate::error::Error;
 /// The compacted rows that are removed in one step.
 pub(crate) const COMPACTION_ROWS: usize = 4_096;
 
-/// The steps of a compaction that follow a flush even if they remove no rows, but only search the index.
+/// The most compaction steps after one flush that only search the index, and remove no rows.
 const SEARCH_STEPS: usize = 64;
 
-/// One flush with a part of the compaction. Dropping it waits for them.
+/// A thread that runs one flush and a part of the compaction. Dropping the handle waits for the thread.
 pub(crate) struct WriteBehind(Option<JoinHandle<Result<(), Error>>>);
 
 impl WriteBehind {
-    /// Flushes what is sealed, and removes up to twice as many compacted rows. So the store does not grow while any are left.
+    /// Flushes the closed batches of the write buffer, and then removes up to twice as many compacted rows as were flushed. So the store does not grow while compacted rows remain.
     pub(crate) fn start(backend: Backend, store: Store) -> Result<WriteBehind, Error> {
         let write = move || {
             let (mut rows, mut searches) =
@@ -48,7 +48,7 @@ impl WriteBehind {
 
 impl Drop for WriteBehind {
     fn drop(&mut self) {
-        // The replay has failed already.
+        // The handle is dropped without `wait` only if the replay has already failed, so the thread's result is not needed.
         let _ = self.0.take().map(JoinHandle::join);
     }
 }

@@ -1,9 +1,11 @@
-//! Decides when a leader writes what. Every member runs this, and it only waits while another member leads.
+//! The backup writer's main loop, which decides when a leader writes what. Every member runs the loop, which is idle while another member leads.
 //!
-//! The leader works in *rounds*. A round checks the folder (`location`, `survey`), confirms the leadership, uploads the new entries, and publishes a
+//! The leader works in *rounds*. A round checks the folder (`location`, `folder_checks`), confirms the leadership, uploads the new entries, and publishes a
 //! manifest. If nothing has changed, it publishes only every five minutes, or when another writer appears: the manifest then proves
 //! that the last state is still current, and that the timeline is still alive. Full backups are uploaded between and beside rounds,
 //! so a slow or failing one delays no increment.
+//!
+//! The checks of the folder differ in cost. A *poll* lists the newest markers, a *scan* reads all manifests, and an *audit* also lists the objects.
 
 mod record;
 mod stop;
@@ -27,16 +29,16 @@ use crate::gaps::Gap;
 use crate::location::Guard;
 use crate::manifest::{Full, Manifest};
 use crate::members;
-use crate::original;
+use crate::source_cluster;
 use crate::planted::{Fault, is_planted};
 use crate::prune::{GRACE, Surplus, delete_manifests};
-use crate::pruning::{Next, Pruning};
+use crate::prune_schedule::{Next, PruneSchedule};
 use crate::retention::Retention;
 use crate::schedule::Schedule;
-use crate::seal::Key;
+use crate::encryption::Key;
 use crate::session::Session;
 use crate::source::{Source, fingerprint};
-use crate::survey::{Surveys, WATCHFUL};
+use crate::folder_checks::{FolderChecks, SCAN_PERIOD};
 
 /// When backups are written, and which are kept.
 #[derive(Clone, Debug, PartialEq)]
@@ -47,14 +49,14 @@ pub struct Plan {
     pub increments: Duration,
     /// The bytes of new entries after which an increment is written earlier.
     pub increment_bytes: usize,
-    /// Which backups are kept. Without one, a leader inherits one: see `protection`.
+    /// Which backups are kept. If this is `None`, a leader inherits the cluster's retention: see `protection`.
     pub retention: Option<Retention>,
     /// When restore drills are due.
     pub drills: Option<Schedule>,
 }
 
 impl Plan {
-    /// The `increments` and `increment_bytes` of every member.
+    /// The values of `increments` and `increment_bytes` that every real member uses.
     pub const INCREMENTS: (Duration, usize) = (Duration::from_secs(20), 10 << 20);
 }
 
@@ -67,7 +69,7 @@ const PROGRESS: Duration = Duration::from_secs(2);
 /// The longest backoff after failures.
 pub(crate) const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
 
-/// Writes backups while the member leads, until [`Control::finish`]. Returns what they may lack of the member's last state.
+/// Writes backups while the member leads, until [`Control::finish`]. Returns the member's last writes that could not be saved, if there are any.
 pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: &Control) -> Option<Unsaved> {
     let is_forced = source.beginning().is_forced;
     let archive = &archive.guarded(Some(Guard(source.cluster())));
@@ -79,7 +81,7 @@ pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: 
         control,
         attempts,
         is_forced,
-        tenure: Tenure::default(),
+        term_state: TermState::default(),
         ended: None,
         saved: None,
         reported_gaps: Vec::new(),
@@ -90,7 +92,7 @@ pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: 
         () = members::register(source, archive) => {}
         () = members::check(source, archive, control) => {}
         () = writer.work() => {}
-        () = original::monitor(source, archive, control) => {}
+        () = source_cluster::monitor(source, archive, control) => {}
         () = drill::run(source, archive, plan.drills.as_ref(), control, attempts) => {}
         () = attempts.tidy() => {}
     }
@@ -127,7 +129,7 @@ impl Failures {
                 *self = Failures::default();
             }
             Err(error) => {
-                // Logged once. The metrics and `/readyz?verbose` report it for as long as it lasts.
+                // Only the first failure is logged. The metrics and `/readyz?verbose` report the problem for as long as it lasts.
                 if self.failures == 0 {
                     tracing::warn!(%error, "cannot write a backup; retrying with backoff");
                 }
@@ -141,14 +143,14 @@ impl Failures {
 
 /// What a member knows while it leads in one term.
 #[derive(Default)]
-struct Tenure {
+struct TermState {
     term: Option<u64>,
     session: Option<Session>,
     /// Whether the last round has found the location, and the key that the backups need.
     may_write: bool,
-    /// Whether it has committed the record since its last full backup.
+    /// Whether this leader has committed the cluster's record since its last full backup.
     is_recorded: bool,
-    /// Since when it waits for the flags of members that are starting.
+    /// Since when this leader has waited for the flags of members that are starting.
     awaits_flags_since: Option<Duration>,
     cache: Cache,
     /// The ranges that could be restored at the last audit, extended by what was published since.
@@ -157,14 +159,14 @@ struct Tenure {
     fulls: Failures,
     /// When the next round is due, and the size of the log at the last one.
     round_due: (Duration, u64),
-    surveys: Surveys,
-    /// When it last asked for a confirmation that a quorum then gave.
+    checks: FolderChecks,
+    /// When this leader last requested a confirmation of its leadership that a quorum then gave.
     confirmed_at: Duration,
     /// When the last full backup was made, or was due while nothing had changed.
     full_at: i64,
     /// Whether a full backup was uploaded, and no manifest lists it yet.
     has_new_full: bool,
-    pruning: Pruning,
+    pruning: PruneSchedule,
 }
 
 struct Writer<'a, S> {
@@ -175,12 +177,12 @@ struct Writer<'a, S> {
     attempts: &'a Attempts<'a, S>,
     /// Whether the first session of this process has to begin a new timeline.
     is_forced: bool,
-    tenure: Tenure,
-    /// The last tenure that has published a manifest, and when it ended.
-    ended: Option<(Tenure, Duration)>,
+    term_state: TermState,
+    /// The state of the last term in which this member has published a manifest, and when it lost that leadership.
+    ended: Option<(TermState, Duration)>,
     /// The last state that this process has seen in the backups.
     saved: Option<Moment>,
-    /// The last gaps that this process has reported, in any tenure.
+    /// The last gaps that this process has reported, in any term.
     reported_gaps: Vec<Gap>,
 }
 
@@ -189,16 +191,16 @@ impl<S: Source> Writer<'_, S> {
         loop {
             self.wait().await;
             let term = self.source.leading_term();
-            if term != self.tenure.term || term.is_none() {
-                self.begin_tenure(term);
+            if term != self.term_state.term || term.is_none() {
+                self.begin_term(term);
             }
             if term.is_none() {
                 continue;
             }
             let is_requested = !self.control.state.lock().fulls.is_empty();
-            if is_requested && self.tenure.may_write && self.locate().await.is_err() {
+            if is_requested && self.term_state.may_write && self.locate().await.is_err() {
                 // The next round reports the cause to the caller.
-                self.tenure.may_write = false;
+                self.term_state.may_write = false;
             }
             self.round_if_due().await;
             if let Some(urgency) = self.full_due() {
@@ -212,9 +214,9 @@ impl<S: Source> Writer<'_, S> {
     }
 
     async fn wait(&self) {
-        let due = self.tenure.round_due.0.max(self.tenure.rounds.retry_at);
+        let due = self.term_state.round_due.0.max(self.term_state.rounds.retry_at);
         let limit = match self.source.leading_term() {
-            term if term != self.tenure.term => TICK,
+            term if term != self.term_state.term => TICK,
             Some(_) => due.saturating_sub(self.source.elapsed()).max(TICK),
             None => LONGEST_BACKOFF,
         };
@@ -225,8 +227,8 @@ impl<S: Source> Writer<'_, S> {
         }
     }
 
-    fn begin_tenure(&mut self, term: Option<u64>) {
-        let before = std::mem::replace(&mut self.tenure, Tenure { term, ..Tenure::default() });
+    fn begin_term(&mut self, term: Option<u64>) {
+        let before = std::mem::replace(&mut self.term_state, TermState { term, ..TermState::default() });
         if before.session.as_ref().is_some_and(|session| session.published.is_some()) {
             self.ended = Some((before, self.source.elapsed()));
         }
@@ -247,20 +249,20 @@ impl<S: Source> Writer<'_, S> {
     }
 
     fn manifest(&self) -> Option<&Manifest> {
-        self.tenure.session.as_ref()?.manifest.as_ref()
+        self.term_state.session.as_ref()?.manifest.as_ref()
     }
 
     async fn round_if_due(&mut self) {
-        let (now, (due, logged)) = (self.source.elapsed(), self.tenure.round_due);
+        let (now, (due, logged)) = (self.source.elapsed(), self.term_state.round_due);
         let is_requested = {
             let state = self.control.state.lock();
-            // Without a manifest, the round after the next full backup serves them.
-            let can_flush = !self.tenure.may_write || self.manifest().is_some();
-            !state.flushes.is_empty() && can_flush || !state.fulls.is_empty() && !self.tenure.may_write
+            // Without a manifest, flush requests wait for the round after the next full backup.
+            let can_flush = !self.term_state.may_write || self.manifest().is_some();
+            !state.flushes.is_empty() && can_flush || !state.fulls.is_empty() && !self.term_state.may_write
         };
         let is_large = self.source.logged().saturating_sub(logged) >= self.plan.increment_bytes as u64;
         let is_due = now >= due || is_large || self.control.state.lock().damaged.is_some();
-        if is_requested || is_due && now >= self.tenure.rounds.retry_at {
+        if is_requested || is_due && now >= self.term_state.rounds.retry_at {
             let _ = self.round().await;
         }
     }
@@ -270,21 +272,21 @@ impl<S: Source> Writer<'_, S> {
         let (began, logged) = (self.source.elapsed(), self.source.logged());
         let waiting = self.control.state.lock().flushes.len();
         self.control.state.lock().progressed_at = Some(Instant::now());
-        self.tenure.session.iter_mut().for_each(|session| session.count_uptime(began));
+        self.term_state.session.iter_mut().for_each(|session| session.count_uptime(began));
         let result = self.try_round().await;
         self.control.state.lock().progressed_at = None;
-        let is_done = result.is_ok() && self.tenure.may_write;
-        self.tenure.round_due = (if is_done { began + self.plan.increments } else { began }, logged);
+        let is_done = result.is_ok() && self.term_state.may_write;
+        self.term_state.round_due = (if is_done { began + self.plan.increments } else { began }, logged);
         match &result {
-            Err(Error::Away(_)) => self.lose_sight(),
+            Err(Error::Away(_)) => self.withdraw_backups(),
             // The location works again, so the cause of a failed full backup has probably ended too.
-            Ok(()) if self.tenure.rounds.failures > 0 => self.tenure.fulls.retry_at = Duration::ZERO,
+            Ok(()) if self.term_state.rounds.failures > 0 => self.term_state.fulls.retry_at = Duration::ZERO,
             _ => {}
         }
-        if self.source.leading_term() == self.tenure.term {
-            // Readers take a leader that misses a round for stopped.
-            self.tenure.rounds.record(&result, self.source.elapsed(), Plan::INCREMENTS.0);
-            self.make_room_after(self.tenure.rounds.failures);
+        if self.source.leading_term() == self.term_state.term {
+            // The backoff is limited to one interval, since readers treat a leader that misses a round as stopped.
+            self.term_state.rounds.record(&result, self.source.elapsed(), Plan::INCREMENTS.0);
+            self.prune_after_failures(self.term_state.rounds.failures);
         }
         self.report();
         match &result {
@@ -297,37 +299,37 @@ impl<S: Source> Writer<'_, S> {
         result
     }
 
-    /// Stops promising the backups of a location that is away or was emptied. They are checked and published again if they return.
-    fn lose_sight(&mut self) {
-        self.tenure.may_write = false;
-        self.tenure.surveys.audit_due = Duration::ZERO;
+    /// Stops reporting the backups as restorable, because their location is away or was emptied. They are checked and published again if they return.
+    fn withdraw_backups(&mut self) {
+        self.term_state.may_write = false;
+        self.term_state.checks.audit_due = Duration::ZERO;
         self.control.state.lock().published = None;
     }
 
     /// Fails unless a quorum confirms that this member leads.
     async fn confirm(&mut self) -> Result<(), Error> {
-        let asked_at = self.source.elapsed();
-        if !self.source.confirm(self.tenure.term.unwrap_or_default()).await {
+        let requested_at = self.source.elapsed();
+        if !self.source.confirm(self.term_state.term.unwrap_or_default()).await {
             return Err(Error::local("a quorum has not confirmed that this member is still the leader"));
         }
-        self.tenure.confirmed_at = asked_at;
+        self.term_state.confirmed_at = requested_at;
         Ok(())
     }
 
     async fn try_round(&mut self) -> Result<(), Error> {
         let Writer { source, archive, .. } = *self;
-        self.tenure.pruning.knows_folder(false);
-        // A bucket loses its marker only with its backups, and that leads to a survey.
+        self.term_state.pruning.set_folder_checked(false);
+        // A directory's location marker is checked in every round. A bucket loses its marker only together with its backups, which causes a scan, so there it is checked only before a scan.
         let is_directory = archive.objects.is_directory();
         if is_directory {
             self.locate().await?;
         }
         let mut catalog = None;
-        if self.needs_survey().await? {
+        if self.needs_scan().await? {
             if !is_directory {
                 self.locate().await?;
             }
-            catalog = Some(Catalog::of_manifests(archive, &mut self.tenure.cache).await?);
+            catalog = Some(Catalog::of_manifests(archive, &mut self.term_state.cache).await?);
         }
         self.confirm().await?;
         if let Some(catalog) = &catalog {
@@ -335,12 +337,12 @@ impl<S: Source> Writer<'_, S> {
         }
         let protected = self.apply_protection().await;
         if let Some(catalog) = &mut catalog {
-            self.survey(catalog).await?;
+            self.scan(catalog).await?;
         }
         protected?;
-        self.tenure.pruning.knows_folder(self.tenure.may_write);
+        self.term_state.pruning.set_folder_checked(self.term_state.may_write);
         let is_flush = !self.control.state.lock().flushes.is_empty();
-        let Some(session) = self.tenure.session.as_mut().filter(|_| self.tenure.may_write) else {
+        let Some(session) = self.term_state.session.as_mut().filter(|_| self.term_state.may_write) else {
             return Ok(());
         };
         let is_first = session.published.is_none();
@@ -351,30 +353,30 @@ impl<S: Source> Writer<'_, S> {
         }
         self.write_increments().await?;
         if is_first && !is_flush && self.manifest().is_some_and(Manifest::is_sealed) {
-            // If this cluster is a copy, the polls of the original miss the name of a whole manifest.
+            // Publish again, as a segment. If this cluster is a copy, the source cluster's polls would miss the whole manifest, whose name sorts too early.
             self.publish().await?;
         }
-        if let Some(session) = self.tenure.session.as_mut().filter(|session| session.uploaded.is_some()) {
+        if let Some(session) = self.term_state.session.as_mut().filter(|session| session.uploaded.is_some()) {
             session.switch(archive.cluster);
             self.write_increments().await?;
         }
-        if std::mem::take(&mut self.tenure.has_new_full) {
+        if std::mem::take(&mut self.term_state.has_new_full) {
             source.completed(Job::Full);
-            self.tenure.pruning.full_published();
+            self.term_state.pruning.full_published();
         }
-        if let Some((session, catalog)) = self.tenure.session.as_ref().zip(catalog) {
-            if self.tenure.pruning.can_delete() {
+        if let Some((session, catalog)) = self.term_state.session.as_ref().zip(catalog) {
+            if self.term_state.pruning.can_delete() {
                 let removed = delete_manifests(archive, &catalog, &session.replaced(&catalog)).await;
-                self.tenure.pruning.manifests_deleted(&removed);
+                self.term_state.pruning.manifests_deleted(&removed);
             }
-            self.tenure.surveys.record(catalog, session.published.clone(), source.elapsed());
+            self.term_state.checks.record(catalog, session.published.clone(), source.elapsed());
         }
         Ok(())
     }
 
     /// Whether this round reads all manifests. It may poll the folder to decide that.
-    async fn needs_survey(&mut self) -> Result<bool, Error> {
-        let Tenure { session: Some(session), surveys, round_due: (due, _), rounds, .. } = &mut self.tenure
+    async fn needs_scan(&mut self) -> Result<bool, Error> {
+        let TermState { session: Some(session), checks, round_due: (due, _), rounds, .. } = &mut self.term_state
         else {
             return Ok(true);
         };
@@ -386,43 +388,44 @@ impl<S: Source> Writer<'_, S> {
         let now = self.source.elapsed();
         let is_routine =
             now >= *due && rounds.failures == 0 && session.is_behind(self.source.moments().newest(0));
-        if !is_requested && !surveys.is_due(now) && (!is_routine || surveys.is_poll_due(now)) {
-            surveys.poll(self.archive, session.writer, own, now).await?;
+        // A routine round uploads an increment, and polls only when that is due. Other rounds always poll.
+        if !is_requested && !checks.is_due(now) && (!is_routine || checks.is_poll_due(now)) {
+            checks.poll(self.archive, session.writer, own, now).await?;
         }
-        // Once a new full backup is published, only an audit checks the one before it.
-        if (surveys.is_poll_due(now) || session.uploaded.is_some()) && now < surveys.audit_due {
+        // Also check before a new full backup is published, since afterwards only an audit checks the previous one.
+        if (checks.is_poll_due(now) || session.uploaded.is_some()) && now < checks.audit_due {
             let newest = session.manifest.as_ref().zip(session.published_whole.as_deref());
-            surveys.spot_check(self.archive, newest, now).await?;
+            checks.spot_check(self.archive, newest, now).await?;
         }
-        Ok(is_requested || surveys.is_due(now))
+        Ok(is_requested || checks.is_due(now))
     }
 
     /// Decides which timeline this leader writes, unless it has a session.
     async fn begin_session(&mut self, catalog: &Catalog) -> Result<(), Error> {
         let Writer { source, archive, .. } = *self;
-        if self.tenure.session.is_some() {
+        if self.term_state.session.is_some() {
             return Ok(());
         }
         archive.objects.end_stale_uploads(catalog.bucket_time() - GRACE).await?;
         let session = Session::begin(source, archive, catalog, self.is_forced).await?;
-        self.tenure.full_at = session.manifest.as_ref().map_or(0, |manifest| manifest.full.time);
+        self.term_state.full_at = session.manifest.as_ref().map_or(0, |manifest| manifest.full.time);
         let status = &mut self.control.state.lock().status;
         status.drilled = session.manifest.as_ref().and_then(|manifest| manifest.drilled);
-        // With drills turned off, no later one could end the report.
+        // An earlier leader's failed drill is reported only if drills are on, since otherwise no later drill could clear it.
         if let Some(error) = session.drill_error.as_ref().filter(|_| self.plan.drills.is_some()) {
             status.drill_error = Some(error.clone());
             status.drill_failures = status.drill_failures.max(1);
         }
-        self.tenure.pruning = Pruning::new(source.elapsed(), session.settled_at);
-        self.tenure.session = Some(session);
+        self.term_state.pruning = PruneSchedule::new(source.elapsed(), session.settled_at);
+        self.term_state.session = Some(session);
         Ok(())
     }
 
     /// Acts on what the folder contains: checks the session's objects, and reports other writers.
-    async fn survey(&mut self, catalog: &mut Catalog) -> Result<(), Error> {
+    async fn scan(&mut self, catalog: &mut Catalog) -> Result<(), Error> {
         let Writer { source, archive, .. } = *self;
-        let is_audit_due = source.elapsed() >= self.tenure.surveys.audit_due;
-        let own = self.tenure.session.as_ref().and_then(|session| session.published.as_ref());
+        let is_audit_due = source.elapsed() >= self.term_state.checks.audit_due;
+        let own = self.term_state.session.as_ref().and_then(|session| session.published.as_ref());
         let is_own_gone = own.is_some_and(|own| catalog.entries.iter().all(|entry| entry.name.file != *own));
         let is_noted = self.manifest().is_some_and(|manifest| {
             manifest.objects().any(|(name, _)| catalog.markers.contains_key(&damage_note(name)))
@@ -430,19 +433,19 @@ impl<S: Source> Writer<'_, S> {
         if is_audit_due || is_own_gone || is_noted || self.control.state.lock().damaged.is_some() {
             self.audit(catalog).await?;
         }
-        let Some(session) = &mut self.tenure.session else { return Ok(()) };
-        if session.manifest.is_none() || !self.tenure.may_write {
-            // Readers must not take the cluster for stopped.
+        let Some(session) = &mut self.term_state.session else { return Ok(()) };
+        if session.manifest.is_none() || !self.term_state.may_write {
+            // Without a manifest to publish, a note shows readers that the cluster is running.
             session.respond(source, archive, catalog).await;
         }
-        let conflicts = session.meet_others(source, catalog).await?;
+        let conflicts = session.check_other_writers(source, catalog).await?;
         let known = std::mem::replace(&mut self.control.state.lock().status.conflicts, conflicts.clone());
         for other in conflicts.into_iter().filter(|other| !known.contains(other)) {
             tracing::error!(
                 error = conflict_text(other),
                 "another cluster with the same ID writes backups to the same location"
             );
-            // The polls of the other cluster miss markers that sort before its own.
+            // Alert the other cluster with a note, since its polls miss markers that sort before its own.
             archive.request_recheck(&session.writer.to_string()).await;
         }
         Ok(())
@@ -454,7 +457,7 @@ impl<S: Source> Writer<'_, S> {
         self.require_key()?;
         let upto = source.moments().newest(source.time());
         let mut publish_at = source.elapsed() + PROGRESS;
-        while let Some(session) = &mut self.tenure.session {
+        while let Some(session) = &mut self.term_state.session {
             session.append(source, archive, upto, plan.increment_bytes).await?;
             if !session.is_behind(upto) {
                 break;
@@ -464,7 +467,7 @@ impl<S: Source> Writer<'_, S> {
                 self.publish().await?;
                 self.control.state.lock().progressed_at = Some(Instant::now());
                 self.report();
-                if source.leading_term() != self.tenure.term && !is_stopping {
+                if source.leading_term() != self.term_state.term && !is_stopping {
                     return Err(Error::local("this member is no longer the leader"));
                 }
                 publish_at = source.elapsed() + PROGRESS;
@@ -474,33 +477,33 @@ impl<S: Source> Writer<'_, S> {
     }
 
     async fn publish(&mut self) -> Result<(), Error> {
-        let Some(session) = &mut self.tenure.session else { return Ok(()) };
+        let Some(session) = &mut self.term_state.session else { return Ok(()) };
         let before = session.published.clone();
         let published = session.publish(self.source, self.archive, &self.control.status()).await;
-        if self.source.elapsed() > self.tenure.confirmed_at + WATCHFUL / 2 {
-            // A successor may no longer expect this manifest, which looks like a rival's until it has read it.
+        if self.source.elapsed() > self.term_state.confirmed_at + SCAN_PERIOD / 2 {
+            // The leadership was confirmed long ago, so a new leader may no longer scan for this manifest. Until that leader has read it, the manifest looks like a competing cluster's.
             self.archive
-                .request_recheck(&format!("{}-{}", session.writer, self.tenure.confirmed_at.as_secs()))
+                .request_recheck(&format!("{}-{}", session.writer, self.term_state.confirmed_at.as_secs()))
                 .await;
         }
         if let Some(published) = published? {
             if let Some(before) = before
                 && self
-                    .tenure
+                    .term_state
                     .cache
                     .get(&before)
                     .is_some_and(|before| before.base().encode() == published.base().encode())
             {
-                self.tenure.cache.remove(&before);
+                self.term_state.cache.remove(&before);
             }
             self.is_forced = false;
             self.saved = Some(published.end());
-            let (ranges, full) = (&mut self.tenure.ranges, published.full.moment());
+            let (ranges, full) = (&mut self.term_state.ranges, published.full.moment());
             match ranges.iter_mut().find(|(from, to)| (from.index..=to.index).contains(&full.index)) {
                 Some((_, to)) => *to = published.end(),
                 None => {
                     ranges.push((full, published.end()));
-                    self.tenure.surveys.range_starts.push(published.full.name.clone());
+                    self.term_state.checks.range_starts.push(published.full.name.clone());
                 }
             }
             let is_usable = |key: &Option<String>| key.as_ref().is_none_or(|id| self.archive.keys.has(id));
@@ -510,46 +513,46 @@ impl<S: Source> Writer<'_, S> {
             if !reported.as_mut().is_some_and(|reported| Arc::make_mut(reported).continue_with(&published)) {
                 *reported = session.manifest.as_ref().filter(|_| is_readable).cloned().map(Arc::new);
             }
-            // The next survey need not download it. Without deletions, that survey may be weeks away.
-            if self.tenure.pruning.can_delete() {
-                self.tenure.cache.extend(session.published.clone().zip(Some(Arc::new(published))));
+            // Cache the manifest, so that the next scan need not download it. While deletions fail, that scan may be weeks away, so nothing is cached.
+            if self.term_state.pruning.can_delete() {
+                self.term_state.cache.extend(session.published.clone().zip(Some(Arc::new(published))));
             }
         }
         Ok(())
     }
 
-    /// Gives up the manifest if one of its objects is lost or known to be damaged, so that a full backup is written at once.
+    /// Lists the timeline's objects, and updates the restorable ranges and the gaps. Abandons the manifest if one of its objects is lost or known to be damaged, so that a full backup is written at once.
     async fn audit(&mut self, catalog: &mut Catalog) -> Result<(), Error> {
-        let own = self.tenure.session.as_ref().map(|session| session.timeline);
+        let own = self.term_state.session.as_ref().map(|session| session.timeline);
         let own = catalog.timelines().into_iter().rfind(|one| Some(one.id) == own);
         let first = self
             .manifest()
             .and_then(|manifest| manifest.log.first())
             .map_or(NO_INCREMENTS, |part| part.first);
-        self.tenure
-            .surveys
+        self.term_state
+            .checks
             .audit(self.archive, catalog, (own.as_ref(), first), self.source.elapsed())
             .await?;
         if catalog.listed_from == 0 {
-            self.tenure.pruning.inventory_taken();
+            self.term_state.pruning.inventory_taken();
         }
-        let defects = &self.tenure.surveys.defects;
+        let defects = &self.term_state.checks.defects;
         let (ranges, gaps) =
             own.as_ref().map(|own| (own.ranges(defects), own.gaps(defects))).unwrap_or_default();
         let start = |(from, _): &(Moment, Moment)| {
             own.as_ref()?.fulls(defects).find(|full| full.index == from.index).map(|full| full.name.clone())
         };
-        self.tenure.surveys.range_starts = ranges.iter().filter_map(start).collect();
-        self.tenure.ranges = ranges;
+        self.term_state.checks.range_starts = ranges.iter().filter_map(start).collect();
+        self.term_state.ranges = ranges;
         let damaged = self.control.state.lock().damaged.clone();
         if let Some(name) = damaged.filter(|name| catalog.objects.contains_key(name)) {
             self.archive.note_damage(&name).await;
         }
         let mut state = self.control.state.lock();
         let damaged = state.damaged.take();
-        let Some(session) = &mut self.tenure.session else { return Ok(()) };
+        let Some(session) = &mut self.term_state.session else { return Ok(()) };
         if !is_planted(Fault::ForgetsGaps) {
-            session.update_gaps(gaps, &self.tenure.ranges);
+            session.update_gaps(gaps, &self.term_state.ranges);
         }
         let defect = session.manifest.iter().flat_map(Manifest::objects).find_map(|object| {
             let found = damaged.as_ref().filter(|damaged| *damaged == object.0);
@@ -561,7 +564,7 @@ impl<S: Source> Writer<'_, S> {
                 error = defect,
                 "the newest backup cannot be restored; writing a new full backup"
             );
-            session.give_up_manifest(self.tenure.ranges.last().map_or(0, |(_, end)| end.revision));
+            session.give_up_manifest(self.term_state.ranges.last().map_or(0, |(_, end)| end.revision));
             state.published = None;
         }
         Ok(())
@@ -569,45 +572,45 @@ impl<S: Source> Writer<'_, S> {
 
     /// Why a full backup is due, if it is.
     fn full_due(&mut self) -> Option<Urgency> {
-        if !self.tenure.may_write || self.tenure.session.as_ref()?.uploaded.is_some() {
+        if !self.term_state.may_write || self.term_state.session.as_ref()?.uploaded.is_some() {
             return None;
         }
         if !self.control.state.lock().fulls.is_empty() {
             return Some(Urgency::Requested);
         }
-        if self.source.elapsed() < self.tenure.fulls.retry_at {
+        if self.source.elapsed() < self.term_state.fulls.retry_at {
             return None;
         }
         let Some(manifest) = self.manifest() else { return Some(Urgency::Needed) };
         // After a key change, the new key alone must be enough to restore.
         let key = self.archive.keys.first().map(Key::id);
         let has_one_key =
-            self.tenure.session.as_ref()?.earlier_keys.iter().all(|earlier| earlier.as_ref() == Some(&key));
+            self.term_state.session.as_ref()?.earlier_keys.iter().all(|earlier| earlier.as_ref() == Some(&key));
         if !has_one_key && !is_planted(Fault::KeepsChainAfterKeyChange) {
             return Some(Urgency::Needed);
         }
-        if self.distrusts_full() {
+        if self.is_full_suspect() {
             return Some(Urgency::Needed);
         }
         let now = self.source.time();
         // A failure is reported until a retry succeeds, so a requested backup is retried too.
-        if self.tenure.fulls.failures > 0 {
+        if self.term_state.fulls.failures > 0 {
             return Some(Urgency::Scheduled);
         }
-        if !self.plan.schedule.is_due(self.tenure.full_at, now) {
+        if !self.plan.schedule.is_due(self.term_state.full_at, now) {
             return None;
         }
         // Copies of an unchanged state would push out backups that differ.
         let has_changed = self.source.moments().newest(now).index > manifest.full.index;
         if !has_changed {
-            self.tenure.full_at = now;
+            self.term_state.full_at = now;
             self.report();
         }
         has_changed.then_some(Urgency::Scheduled)
     }
 
-    /// Whether a member that was later found to differ may have written the newest full backup.
-    fn distrusts_full(&self) -> bool {
+    /// Whether a member whose data were later found to have diverged may have written the newest full backup.
+    fn is_full_suspect(&self) -> bool {
         let trusted_from = self.source.cluster().read(|cluster| cluster.backups.trusted_from);
         // A backup that begins before that index is applied would not be trusted either.
         trusted_from <= self.source.moments().newest(0).index
@@ -619,14 +622,14 @@ impl<S: Source> Writer<'_, S> {
         // A request may have arrived since the urgency was determined.
         let urgency = if waiting.is_empty() { urgency } else { Urgency::Requested };
         let Some(uploaded) = self.upload_full(urgency).await.transpose() else { return };
-        self.tenure.fulls.record(&uploaded, self.source.elapsed(), LONGEST_BACKOFF);
-        self.make_room_after(self.tenure.fulls.failures);
+        self.term_state.fulls.record(&uploaded, self.source.elapsed(), LONGEST_BACKOFF);
+        self.prune_after_failures(self.term_state.fulls.failures);
         let result = match uploaded {
             Ok(full) => {
-                self.tenure.full_at = full.time;
-                self.tenure.has_new_full = true;
-                self.tenure.is_recorded = false;
-                if let Some(session) = &mut self.tenure.session {
+                self.term_state.full_at = full.time;
+                self.term_state.has_new_full = true;
+                self.term_state.is_recorded = false;
+                if let Some(session) = &mut self.term_state.session {
                     session.uploaded = Some(full.clone());
                 }
                 self.round().await.and_then(|()| match self.manifest() {
@@ -646,19 +649,19 @@ impl<S: Source> Writer<'_, S> {
         waiting.into_iter().for_each(|reply| drop(reply.send(result.clone())));
     }
 
-    /// Uploads a full backup, with rounds in between. None if it has to wait.
+    /// Uploads a full backup, with rounds in between. Returns `None` if the job has to wait: see `attempts`.
     async fn upload_full(&mut self, urgency: Urgency) -> Result<Option<Full>, Error> {
         let Writer { source, archive, attempts, .. } = *self;
         let record = self.record_to_repeat();
-        let term = self.tenure.term.unwrap_or_default();
-        let is_extra = urgency == Urgency::Needed && self.distrusts_full();
+        let term = self.term_state.term.unwrap_or_default();
+        let is_extra = urgency == Urgency::Needed && self.is_full_suspect();
         let upload = async move {
             if let Some(change) = record {
                 record::commit(source, change, term).await?;
             }
             let taken = source.take().await.map_err(Error::Local)?;
             let full = archive.write_full(taken, source.random()).await?;
-            // The state may be published before the member has recorded its last entry.
+            // The snapshot may include an entry that the member has not added to its time index yet.
             while source.moments().newest(0).index < full.index {
                 source.sleep(Duration::from_millis(10)).await;
             }
@@ -667,7 +670,7 @@ impl<S: Source> Writer<'_, S> {
         self.beside_rounds(attempts.run(Job::Full, urgency, upload)).await
     }
 
-    /// Runs work that takes long, with rounds in between.
+    /// Runs long work, and the rounds that become due meanwhile.
     async fn beside_rounds<T>(&mut self, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         let mut work = pin!(work);
         loop {
@@ -676,7 +679,7 @@ impl<S: Source> Writer<'_, S> {
                 done = &mut work => return done,
                 () = self.wait() => {}
             }
-            if self.source.leading_term() != self.tenure.term {
+            if self.source.leading_term() != self.term_state.term {
                 return Err(Error::local("this member is no longer the leader"));
             }
             // The work continues during the round, and the round is completed even if the work ends first.
@@ -692,29 +695,29 @@ impl<S: Source> Writer<'_, S> {
         }
     }
 
-    /// In a conflict, the backups may be the other cluster's.
-    fn make_room_after(&mut self, failures: u64) {
+    /// Makes pruning due after repeated write failures, since the folder may be full. During a conflict it does not, because the backups may be the other cluster's.
+    fn prune_after_failures(&mut self, failures: u64) {
         if self.control.state.lock().status.conflicts.is_empty() {
-            self.tenure.pruning.writes_failed(failures);
+            self.term_state.pruning.writes_failed(failures);
         }
     }
 
     async fn prune_if_due(&mut self) {
-        let Some(writer) = self.tenure.session.as_ref().and_then(|session| session.last_writer) else {
+        let Some(writer) = self.term_state.session.as_ref().and_then(|session| session.last_writer) else {
             return;
         };
         let Writer { source, archive, attempts, .. } = *self;
         let sweeps = loop {
-            match self.tenure.pruning.next(source.elapsed()) {
+            match self.term_state.pruning.next(source.elapsed()) {
                 Next::Wait => return,
                 Next::Probe(name) => {
                     let is_deleted = archive.objects.delete(name).await.is_ok();
-                    self.tenure.pruning.probed(is_deleted, source.elapsed());
+                    self.term_state.pruning.probed(is_deleted, source.elapsed());
                 }
                 next => break next == Next::Sweep,
             }
         };
-        let (cache, retention) = (self.tenure.cache.clone(), self.retention());
+        let (cache, retention) = (self.term_state.cache.clone(), self.retention());
         let pruning = async move {
             let surplus = Surplus::of_leader(archive, writer, retention, cache, sweeps).await?;
             for error in &surplus.damage {
@@ -722,23 +725,23 @@ impl<S: Source> Writer<'_, S> {
             }
             surplus.delete(archive).await
         };
-        let urgency = if self.tenure.rounds.failures > 0 { Urgency::Needed } else { Urgency::Scheduled };
+        let urgency = if self.term_state.rounds.failures > 0 { Urgency::Needed } else { Urgency::Scheduled };
         let pruning = attempts.run(Job::Pruning, urgency, pruning);
         let Some(pruned) = self.beside_rounds(pruning).await.transpose() else { return };
         if !pruned.as_ref().is_ok_and(|removed| removed.names.is_empty()) {
-            // The status must not promise what is deleted.
-            self.tenure.surveys.audit_due = Duration::ZERO;
-            self.tenure.round_due.0 = Duration::ZERO;
+            // Audit at once, so that the status does not report deleted backups as restorable.
+            self.term_state.checks.audit_due = Duration::ZERO;
+            self.term_state.round_due.0 = Duration::ZERO;
         }
         if pruned.as_ref().is_ok_and(|removed| !removed.names.is_empty()) {
-            self.tenure.rounds.retry_at = Duration::ZERO;
-            self.tenure.fulls.retry_at = Duration::ZERO;
+            self.term_state.rounds.retry_at = Duration::ZERO;
+            self.term_state.fulls.retry_at = Duration::ZERO;
         }
         if let Some(Error::Away(_)) = pruned.as_ref().map_or_else(Some, |removed| removed.refused.as_ref()) {
-            // The next round reports that. The pruning stays due until the location is back.
-            return self.tenure.pruning.knows_folder(false);
+            // The next round reports that the location is away. Pruning stays due until it is back.
+            return self.term_state.pruning.set_folder_checked(false);
         }
-        self.tenure.pruning.ended(pruned.as_ref().ok(), source.elapsed());
+        self.term_state.pruning.ended(pruned.as_ref().ok(), source.elapsed());
         let refused = pruned.map_or_else(Some, |removed| removed.refused);
         self.control.state.lock().status.retention_error = refused.as_ref().map(Error::to_string);
         match refused {
@@ -747,8 +750,9 @@ impl<S: Source> Writer<'_, S> {
         }
     }
 
+    /// Updates the [`Status`] that the member reads.
     fn report(&mut self) {
-        let Tenure { session, rounds, fulls, full_at, ranges, .. } = &mut self.tenure;
+        let TermState { session, rounds, fulls, full_at, ranges, .. } = &mut self.term_state;
         let mut state = self.control.state.lock();
         let State { status, published, .. } = &mut *state;
         status.timeline = session.as_ref().map(|session| session.timeline);

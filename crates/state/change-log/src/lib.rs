@@ -1,10 +1,8 @@
-//! The entries of `cairn log`: one for each revision that changed a range of keys.
+//! Builds the entries of `cairn log`: one summary for each revision that changed a range of keys. They are unrelated to the entries of the Raft log.
 //!
-//! A member makes them from its history, and `cairn log --backup-url` from the store of a replay. Both use this code, so they list
-//! the same entries with the same checksums. Times and authors are not in a store, so the callers add them.
+//! A member builds them from its history, and `cairn log --backup-url` from a store into which it has replayed the backups. Both use this code, so they list the same entries with the same checksums. Times and authors are not in a store, so the callers add them.
 //!
-//! The store has its rows in the order of revisions, so a [`page`] reads windows of them, backwards or forwards, until it has enough
-//! entries or has read its share. An entry has counts and the first few keys, so its size does not depend on that of the revision.
+//! The store has its rows in the order of revisions, so a [`page`] reads windows of them, backwards or forwards, until it has enough entries or has read 64 MiB of records. An entry has counts and the first few keys, so its size does not depend on that of the revision. It also has a *plan* checksum of the changes, with which `cairn undo` verifies that it reverses the revision that was shown.
 //!
 //! [`undo`] builds the commands that reverse these entries and other changes.
 #![forbid(unsafe_code)]
@@ -20,18 +18,18 @@ use bytes::Bytes;
 use kubernetes::{Path, ROOT, Selection};
 use mvcc::{Change, KeyRange, RangeQuery, ReadError, Store, VersionsQuery};
 
-/// The revisions that are read at once.
+/// The number of revisions that are read at once.
 const WINDOW: i64 = 64;
 
-/// The bytes of records that a request reads. Each revision counts as at least [`MIN_COST`].
+/// The most bytes of records that one request reads. Each revision counts as at least [`MIN_COST`].
 const READ_BYTES: usize = 64 << 20;
 const MIN_COST: usize = 512;
 
-/// The keys that an entry lists, and the bytes after which it lists no more.
-const KEYS: usize = 10;
+/// The most keys that an entry lists. It also stops once their names have [`KEY_BYTES`] bytes.
+const MAX_LISTED_KEYS: usize = 10;
 const KEY_BYTES: usize = 4 << 10;
 
-/// The changes that a request asks for. A revision is listed if it has one of them.
+/// The changes that a request selects. A revision is listed if it has at least one of them.
 #[derive(Debug)]
 pub struct Filter {
     range: KeyRange,
@@ -56,12 +54,12 @@ impl Filter {
         Filter { range, deletions_only: filter.deletions_only, selection }
     }
 
-    /// Whether it asks for a put or a deletion of this key.
+    /// Whether the filter selects a put or a deletion of this key.
     pub fn passes(&self, key: &[u8], is_deletion: bool) -> bool {
         (is_deletion || !self.deletions_only) && self.range.contains(key) && self.selection.contains(key)
     }
 
-    /// The entry of a revision that has such a change. The revision before it must not be compacted.
+    /// Builds the entry of one revision, from its changes in the filter's range. The revision before it must not be compacted.
     ///
     /// # Errors
     /// The store cannot be read.
@@ -76,7 +74,7 @@ impl Filter {
     }
 }
 
-/// One page of entries. It ends after `limit` of them, or once they have `bytes`.
+/// Builds one page of entries. The page ends after `limit` entries, or once they have `bytes` bytes.
 ///
 /// # Errors
 /// The store cannot be read, or was compacted meanwhile.
@@ -143,7 +141,7 @@ pub fn page(
     Ok(response)
 }
 
-/// The number of revisions without a change at one end of a range. A restore or a promotion skips billions.
+/// The number of consecutive revisions without a change at the oldest or the newest end of a range. It is found by binary search, because a restore or a promotion skips billions of revisions.
 fn gap_length(store: &Store, oldest: i64, newest: i64, at_oldest: bool) -> Result<i64, ReadError> {
     let mut at_least = 0;
     let mut at_most = newest - oldest + 1;
@@ -165,7 +163,7 @@ fn gap_length(store: &Store, oldest: i64, newest: i64, at_oldest: bool) -> Resul
     Ok(at_least)
 }
 
-/// An entry while its changes are read. Its `prefix` is what all keys so far begin with.
+/// An entry that is being built from its changes. Its `prefix` is the common prefix of all keys so far.
 struct Summary {
     entry: LogEntry,
     plan: PlanSum,
@@ -193,7 +191,7 @@ impl Summary {
         entry.only_locks = entry.only_locks && (is_lease || is_lock(change.key, lease_of(store, change)));
         let common = entry.prefix.iter().zip(change.key).take_while(|(one, other)| one == other).count();
         entry.prefix.truncate(common);
-        if entry.keys.len() < KEYS && self.key_bytes < KEY_BYTES {
+        if entry.keys.len() < MAX_LISTED_KEYS && self.key_bytes < KEY_BYTES {
             self.key_bytes += change.key.len();
             entry.keys.push(LogKey { key: Bytes::copy_from_slice(change.key), version: change.version });
         }
@@ -202,7 +200,7 @@ impl Summary {
         old.map_or(0, |old| old.value.len() + MIN_COST)
     }
 
-    /// Shortens the prefix of several keys to a whole folder, unless that has keys outside the requested range.
+    /// Completes the entry. The common prefix of several keys is shortened to the last `/` or `:`, unless it would then include keys before the requested range.
     fn finish(self, range: &KeyRange) -> LogEntry {
         let Summary { mut entry, plan, .. } = self;
         if undo::key_count(&entry) > 1 {
@@ -222,7 +220,7 @@ fn previous(store: &Store, change: Change<'_>) -> Option<KeyValue> {
     found.records.first().map(|record| record.decode())
 }
 
-/// The lease that a key has after a put, or had before a deletion.
+/// The lease that a key has after a put, or had before a deletion. It serves to recognize locks, whose keys end with a hexadecimal lease ID, so the lookup is skipped for other deleted keys.
 fn lease_of(store: &Store, change: Change<'_>) -> i64 {
     if change.version > 0 || !change.key.last().is_some_and(u8::is_ascii_hexdigit) {
         return change.lease;

@@ -1,7 +1,6 @@
 //! Builds every `cairn undo` command that Cairn prints: in `log`, `undo`, `import` and the console.
 //!
-//! A printed command may be pasted days later, and must then keep what clients have written meanwhile. So no [`Extent`] gives a
-//! command a bare `--to`, which would reverse every later change.
+//! A printed command may be pasted days later, and must then keep what clients have written meanwhile. So no [`Extent`] prints `--to` alone, which would reverse every later change.
 
 use api::cairnpb::LogEntry;
 use api::tenants::is_compaction_counter;
@@ -15,7 +14,7 @@ pub enum Keys {
     Prefix(Vec<u8>),
     /// The key with this name.
     Exact(Vec<u8>),
-    /// A Kubernetes namespace or definition with its objects.
+    /// A *container*: a Kubernetes namespace or custom resource definition, with all its objects.
     Container(Container),
 }
 
@@ -28,7 +27,7 @@ pub enum Extent {
         to: i64,
         /// The last revision that is undone.
         seen: i64,
-        /// The checksum that ties the command to one history, if it is known.
+        /// The checksum of the changes, if it is known. `undo` compares it, so that the command cannot reverse other changes with the same revisions, as after a restore.
         plan: Option<u32>,
     },
     /// The deletion of the selected container, which removed the container itself at this revision. Kubernetes deleted its
@@ -64,18 +63,17 @@ pub struct Command {
     pub extent: Extent,
     /// Other flags, each quoted and with its value.
     pub flags: Vec<String>,
-    /// Whether it writes without asking.
+    /// Whether the command has `--yes`, and so writes without a prompt.
     pub is_confirmed: bool,
 }
 
 impl Command {
-    /// A command that shows its plan and asks, with no other flags.
+    /// A command that shows its plan and prompts for confirmation, with no other flags.
     pub fn new(keys: Keys, extent: Extent) -> Command {
         Command { keys, extent, flags: Vec::new(), is_confirmed: false }
     }
 
-    /// The command that undoes an entry of the log. None for the keys that `undo` never writes. `is_root` decides whether a
-    /// prefix is the `--etcd-prefix` of an API server.
+    /// The command that undoes an entry of the log. `None` for the keys that `undo` never writes: locks, Kubernetes Leases and compaction counters. `is_root` decides whether a prefix is the `--etcd-prefix` of an API server.
     pub fn of_entry(entry: &LogEntry, is_root: impl Fn(&[u8]) -> bool) -> Option<Command> {
         if let Some(container) = deleted_container(entry).filter(|container| is_root(&container.root)) {
             return Some(Command::new(Keys::Container(container), Extent::Deletion(entry.revision)));
@@ -88,7 +86,7 @@ impl Command {
         Some(Command::new(Keys::new(&entry.prefix, is_one), extent))
     }
 
-    /// The command line. `connection` has the flags that lead to the cluster.
+    /// The command line. `connection` has the flags for connecting to the cluster.
     pub fn text(&self, connection: &str) -> String {
         let (before, after) = self.around_connection();
         format!("{before} {connection}{after}")
@@ -96,7 +94,7 @@ impl Command {
 
     /// The parts of the command line before and after the flags for the connection. The second is empty or begins with a space.
     pub fn around_connection(&self) -> (String, String) {
-        // No argument can contain a NUL. The part before it is a prefix of the same keys.
+        // A shell argument cannot contain a NUL. A key that has one is cut before it, and is used as a prefix.
         let argument = |key: &[u8]| key.split(|byte| *byte == 0).next().unwrap_or_default().to_vec();
         let mut flags = self.extent.flags();
         let prefix = match &self.keys {
@@ -114,7 +112,7 @@ impl Command {
         flags.extend(self.flags.iter().cloned());
         let mut after = if self.is_confirmed { " --yes" } else { "" }.to_owned();
         match prefix {
-            // A prefix that looks like a flag must follow the mark that ends the flags.
+            // A prefix that looks like a flag must follow `--`, which ends the flags.
             Some(prefix) if prefix.starts_with(b"-") => after += &format!(" -- {}", word(&prefix)),
             Some(prefix) => flags.insert(0, word(&prefix)),
             None => {}
@@ -130,7 +128,7 @@ impl Keys {
     }
 }
 
-/// The container whose key an entry deletes, if the entry does nothing else. Its root may be no API server's.
+/// The container whose key an entry deletes, if the entry does nothing else. The caller must still check that the container's root is an API server's `--etcd-prefix`.
 pub fn deleted_container(entry: &LogEntry) -> Option<Container> {
     Container::at(&entry.prefix).filter(|_| (entry.deleted, key_count(entry)) == (1, 1))
 }

@@ -1,13 +1,11 @@
 //! Delays expiry while renewals wait for entries to be applied.
 //!
-//! A renewal is executed once all entries that were committed at its arrival are applied. While a long entry is applied,
-//! a lease whose deadline passes may have such a renewal waiting. So expiry stays at the time at which the oldest entry
-//! that is not applied was committed. It is late by the delay of applying at most, also if that never ends.
+//! A renewal is executed once all entries that were committed at its arrival are applied. While a long entry is applied, a lease whose deadline passes may have such a renewal waiting. So deadlines are compared with the *horizon* and not with the current time. The horizon is the time at which the oldest unapplied entry was committed. Expiry is thus late by at most the delay of applying, even if the backlog never clears.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// The most ticks that are remembered. Later ones are merged into the last, which delays expiry more.
+/// The most ticks that are remembered. Further ticks are merged into the last, which delays expiry more.
 const MAX_TICKS: usize = 1_024;
 
 /// The committed entries that are not applied yet.
@@ -15,7 +13,7 @@ const MAX_TICKS: usize = 1_024;
 pub(crate) struct Backlog {
     /// The time and the commit index of each tick whose entries are not all applied.
     ticks: VecDeque<(Duration, u64)>,
-    /// The time of the oldest earlier one, as of the last tick and of the tick before it.
+    /// The time of the oldest earlier tick with unapplied entries, as it was at the last tick and at the tick before that.
     oldest: [Option<Duration>; 2],
 }
 
@@ -34,8 +32,7 @@ impl Backlog {
         }
     }
 
-    /// The time up to which deadlines have passed. It advances one tick after the entries are applied, so that the
-    /// renewals that waited for them are executed first.
+    /// The time up to which deadlines count as passed. It advances only one tick after the entries are applied, so that the renewals that waited for them are executed first.
     pub(crate) fn horizon(&self, now: Duration) -> Duration {
         self.oldest.into_iter().flatten().fold(now, Duration::min)
     }
@@ -59,7 +56,7 @@ mod tests {
     }
 
     fn tick(lessor: &mut Lessor, number: u32, committed: u64, applied: u64) -> Vec<LeaseId> {
-        lessor.note_backlog(TICK * number, committed, applied);
+        lessor.record_backlog(TICK * number, committed, applied);
         lessor.expired(TICK * number, 9)
     }
 
@@ -78,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_keeps_its_lease_from_its_arrival_unless_that_has_expired() {
+    fn an_arriving_renewal_defers_expiry_unless_already_expired() {
         let mut lessor = primary();
         for number in 1..=90 {
             let expected: &[LeaseId] = match number {

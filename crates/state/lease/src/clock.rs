@@ -2,19 +2,17 @@
 
 use std::time::Duration;
 
-/// A clock that stands still while the process does.
+/// A clock that stops while the process is paused.
 ///
-/// A process can be stopped, its machine suspended or moved, and a clock can jump. No client can renew a lease
-/// meanwhile, so that time must not end one. The process proves that it runs by regular ticks: of the time between
-/// two ticks, at most `longest_gap` counts. Nobody sees the rest, not even before the tick that follows it.
+/// A process can be stopped, its machine can be suspended or migrated, and the system's clock can jump. No client can renew a lease meanwhile, so that time must not expire a lease. The process proves that it runs by regular ticks: of the time between two ticks, at most `longest_gap` counts. The excess is never visible, not even to a read before the next tick.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     longest_gap: Duration,
     /// The time of the last tick, by the caller's clock.
     ticked: Duration,
-    /// All time that was left out.
+    /// The total time that did not count.
     missed: Duration,
-    /// All time that was added by [`Clock::advance`].
+    /// The total time that was added by [`Clock::advance`].
     added: Duration,
 }
 
@@ -23,18 +21,17 @@ impl Clock {
         Clock { longest_gap, ticked: now, missed: Duration::ZERO, added: Duration::ZERO }
     }
 
-    /// The time by this clock when the caller's says `now`. A caller may have read its own before it slept, and ask
-    /// after the tick that follows: then it is the time of that tick.
+    /// Converts the caller's time `now` to this clock. If `now` was read before the last tick, as by a thread that was delayed in between, the result is the time of that tick.
     pub(crate) fn read(&self, now: Duration) -> Duration {
         now.clamp(self.ticked, self.latest()).saturating_sub(self.missed).saturating_add(self.added)
     }
 
-    /// Adds time that has not passed.
+    /// Moves the clock forward without real time passing, for `cairn dev`.
     pub(crate) fn advance(&mut self, by: Duration) {
         self.added = self.added.saturating_add(by);
     }
 
-    /// Notes that the process runs, and returns the time.
+    /// Records that the process runs, and returns this clock's time.
     pub(crate) fn tick(&mut self, now: Duration) -> Duration {
         let before = self.read(self.ticked);
         // Planted: leases lose the time in which their leader slept.

@@ -1,8 +1,6 @@
-//! Lists of a lease's keys that are of one moment, although the lessor is unlocked between their pages.
+//! Consistent lists of a lease's keys, although the lessor is unlocked between their pages.
 //!
-//! The applying thread needs the lessor for every put with a lease, and a lease may have a million keys. So a list is read
-//! in pages, in byte order, and each list notes the keys that are attached or detached meanwhile. With the last page these
-//! are looked at again: the list is of that moment.
+//! The applying thread needs the lessor for every put with a lease, and a lease may have a million keys. So a list is read in pages, in byte order, and each list records the keys that are attached or detached meanwhile. These keys are checked again with the last page, so the list is exact at the time of that page.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +18,7 @@ pub struct KeyList {
 /// Keys that were attached or detached.
 type Changed = BTreeSet<Box<[u8]>>;
 
-/// The keys that have changed since each list began.
+/// For each list in progress, by its number: its lease, and the keys that have changed since it began.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     last: u64,
@@ -28,13 +26,13 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
-    /// For another state, which ends all lists. Their numbers are not used again.
+    /// The tracker to use after a snapshot has replaced all leases. It drops the lists in progress, and keeps the counter so that their numbers are not reused.
     pub(crate) fn without_lists(&self) -> Self {
         Self { last: self.last, lists: BTreeMap::new() }
     }
 
-    /// A key was attached to a lease, or detached from it.
-    pub(crate) fn note(&mut self, lease: LeaseId, key: &[u8]) {
+    /// Records that a key was attached to a lease, or detached from it.
+    pub(crate) fn record_change(&mut self, lease: LeaseId, key: &[u8]) {
         for (listed, changed) in self.lists.values_mut() {
             if *listed == lease {
                 changed.insert(key.into());
@@ -42,8 +40,8 @@ impl Changes {
         }
     }
 
-    /// All keys of a lease are detached, since it ends.
-    pub(crate) fn end(&mut self, lease: LeaseId) {
+    /// Drops the lists of a lease that is being revoked. They then complete as empty.
+    pub(crate) fn drop_lists(&mut self, lease: LeaseId) {
         self.lists.retain(|_, (listed, _)| *listed != lease);
     }
 }
@@ -57,8 +55,7 @@ impl Lessor {
         KeyList { lease, number, keys: Vec::new() }
     }
 
-    /// Reads up to `limit` more keys. Returns all keys, in byte order, once the list is complete; none if the lease has ended
-    /// meanwhile.
+    /// Reads up to `limit` more keys. Returns all keys, in byte order, once the list is complete; an empty list if the lease was revoked meanwhile.
     pub fn list_keys(&mut self, list: &mut KeyList, limit: usize) -> Option<Vec<Box<[u8]>>> {
         let page = self.keys_after(list.lease, list.keys.last().map(AsRef::as_ref), limit);
         let is_last = page.len() < limit;
@@ -87,7 +84,7 @@ mod tests {
     use crate::lessor::Config;
 
     #[test]
-    fn a_list_has_the_keys_of_the_moment_at_which_it_is_complete() {
+    fn a_key_list_is_exact_at_its_last_page() {
         let mut lessor = Lessor::new(Config::default());
         let lease = LeaseId(7);
         lessor.grant(lease, 60, Duration::ZERO).unwrap();
@@ -96,7 +93,7 @@ mod tests {
         }
         let mut list = lessor.begin_key_list(lease);
         assert!(lessor.list_keys(&mut list, 3).is_none());
-        // A transaction attaches one key before the page that was read and one behind it, and another has deleted a key.
+        // A transaction attaches one key before the page that was read and one after it, and another has deleted a key.
         lessor.attach(lease, b"a").unwrap();
         lessor.attach(lease, b"z").unwrap();
         lessor.detach(lease, b"c");

@@ -53,8 +53,7 @@ pub enum Error {
     TtlTooLarge,
     /// This member is not the primary, which measures time.
     NotPrimary,
-    /// The lease has expired and its revocation is not applied yet. Answer the client only after the lease is
-    /// removed or this member is no longer the primary.
+    /// The lease has expired and its revocation is not applied yet. Respond to the client only after the lease is removed or this member is no longer the primary.
     Expired,
 }
 
@@ -79,17 +78,17 @@ pub(crate) struct Lease {
     pub(crate) ttl: i64,
     /// Seconds left at the last checkpoint, or zero.
     pub(crate) checkpoint: i64,
-    /// The time at which it expires. Valid only while this member is the primary.
+    /// When the lease expires. Valid only while this member is the primary.
     pub(crate) deadline: Duration,
     /// Distinguishes this lease from an earlier one with the same id whose slots are still queued.
     pub(crate) generation: u64,
-    /// Checkpoints that this primary has proposed and that are not applied yet.
+    /// The number of checkpoints that this primary has proposed and that are not applied yet.
     pub(crate) checkpoints_sent: u32,
-    /// Requests to clear the checkpoint that are not applied yet.
+    /// The number of requests to clear the checkpoint that are not applied yet.
     pub(crate) clearings_sent: u32,
-    /// Whether the checkpoint queue holds a slot for it.
+    /// Whether the checkpoint queue holds a slot for this lease.
     pub(crate) checkpoint_queued: bool,
-    /// The time of the next checkpoint, and its distance from the last renewal, checkpoint or promotion.
+    /// When the next checkpoint is due. `pace` is the interval that led there, from the last renewal, checkpoint or promotion.
     pub(crate) next_checkpoint: Duration,
     pub(crate) pace: Duration,
     /// The attached keys in the order in which they are deleted and listed.
@@ -109,7 +108,7 @@ impl Lease {
         span(self.seconds())
     }
 
-    /// The time of a renewed lease.
+    /// The full time to live, which a renewal restores.
     pub(crate) fn full_span(&self) -> Duration {
         span(self.ttl)
     }

@@ -15,23 +15,21 @@ use crate::clock::Clock;
 use crate::key_lists::Changes;
 use crate::lease::{Error, Lease, LeaseId, Stored, TimeToLive};
 use crate::schedule::{Schedule, Slot};
-use crate::spread::Spread;
+use crate::spread::DeadlineSpread;
 
 /// Maximum time to live in seconds, about 285 years: a deadline in nanoseconds must fit etcd's clock.
 pub const MAX_TTL: i64 = 9_000_000_000;
 
-/// Minimum time between two checkpoints of a lease, which have whole seconds.
+/// The minimum time between two checkpoints of a lease. Checkpoints store whole seconds, so more would be useless.
 const MIN_CHECKPOINT_PACE: Duration = Duration::from_secs(1);
 
-/// A long lease gets a checkpoint after each such part of its time to live, which is the most that a leader change adds to it.
+/// A long lease gets a checkpoint whenever this fraction (one hundredth) of its time to live has passed. That is the most that a leader change can add to it.
 const CHECKPOINTS_PER_TTL: u32 = 100;
 
-/// The part of its time to live after which a long lease gets its first checkpoint of a primary term. Eight doublings lead from
-/// there to its regular pace, as they lead from a second to five minutes.
+/// In a new primary term, a long lease gets its first checkpoint after its time to live divided by this number. The interval then doubles eight times to reach the regular one, just as it does from a second to five minutes for shorter leases.
 const FIRST_CHECKPOINT: u32 = CHECKPOINTS_PER_TTL << 8;
 
-/// In a new primary term, the checkpoints of so many leases begin together, and those of the next ones after this time. Each term
-/// begins with other leases, so all of them age even if leaders keep crashing.
+/// In a new primary term, the early checkpoints begin in groups of this many leases, [`EARLY_PACE`] apart. Each term starts with different leases, so that all leases get checkpoints even if leaders keep crashing.
 const EARLY_LEASES: usize = 256;
 const EARLY_PACE: Duration = Duration::from_secs(10);
 
@@ -50,8 +48,7 @@ pub struct Config {
     /// Revocations per second that the cluster can handle. A new primary spreads the deadlines of its leases
     /// over time so that they need at most three quarters of it.
     pub revoke_rate: usize,
-    /// The most time that counts between two calls of [`Lessor::expired`] on a primary, which are due at every tick.
-    /// Where more has passed, the process did not run, and no client could renew its lease.
+    /// The most time that counts between two calls of [`Lessor::expired`] on a primary, which are due at every tick. If more has passed, the process was paused, and no client could renew its lease.
     pub longest_gap: Duration,
 }
 
@@ -62,10 +59,10 @@ impl Config {
         i64::try_from(ceil_seconds(span)).unwrap_or(i64::MAX)
     }
 
-    /// The options for an election timeout of so many ticks; the rest as by default.
+    /// The default options for an election timeout of `election_ticks` ticks.
     pub fn for_elections(election_ticks: u64, tick: Duration) -> Self {
         let min_ttl = Self::min_ttl_for(election_ticks, tick);
-        // Clients renew a lease after a third of its time, so even the shortest one survives a sleep of the primary.
+        // Clients renew a lease after a third of its time to live. If a pause counts as a quarter at most, even the shortest lease survives a pause of the primary.
         let longest_gap = Duration::from_secs(u64::try_from(min_ttl).unwrap_or(0)) / 4;
         Config {
             min_ttl,
@@ -90,9 +87,7 @@ impl Default for Config {
 pub enum Renewal {
     /// The lease has its full time to live again, in seconds.
     Renewed(i64),
-    /// The log holds a checkpoint of the lease, by which the next primary would expire it too early, so its client
-    /// cannot be told yet that it is renewed. Propose a checkpoint with zero seconds, wait until it is applied, and
-    /// renew again. This primary does not end the lease meanwhile.
+    /// The log holds a checkpoint of the lease, by which the next primary would expire it too early, so the renewal must not be acknowledged yet. Propose a checkpoint with zero seconds, wait until it is applied, and renew again. This primary does not expire the lease meanwhile.
     ClearCheckpoint,
 }
 
@@ -129,7 +124,7 @@ struct Primary {
     backlog: Backlog,
     expiries: Schedule,
     checkpoints: Schedule,
-    /// The leases that [`Lessor::expired`] has returned, each with the time of its retry.
+    /// The leases that [`Lessor::expired`] has returned, each with the time at which it is returned again.
     revoking: Vec<(LeaseId, Duration)>,
 }
 
@@ -143,13 +138,13 @@ impl Primary {
 #[derive(Debug)]
 pub struct Lessor {
     config: Config,
-    /// By id, so that they can be read in pages.
+    /// The leases, ordered by ID so that they can be read in pages.
     leases: BTreeMap<LeaseId, Lease>,
     primary: Option<Primary>,
     generations: u64,
     /// The number of times this member became the primary, which is also the current [`PrimaryTerm`].
     primary_terms: u64,
-    /// For lists of keys that are being read.
+    /// The changes that the key lists in progress must account for.
     pub(crate) key_changes: Changes,
 }
 
@@ -169,8 +164,7 @@ impl Lessor {
         lessor
     }
 
-    /// Replaces all leases by those of another state, restored with the same configuration, and is not the
-    /// primary afterwards. Primary terms are not reused.
+    /// Replaces all leases by those of `restored`, which must have the same configuration, and returns the old lessor. This member is not the primary afterwards. Primary terms are not reused.
     pub fn replace(&mut self, restored: Lessor) -> Lessor {
         let primary_terms = self.primary_terms.max(restored.primary_terms);
         let key_changes = self.key_changes.without_lists();
@@ -210,7 +204,7 @@ impl Lessor {
     /// [`Error::NotFound`].
     pub fn take_keys(&mut self, id: LeaseId) -> Result<Keys, Error> {
         let lease = self.leases.get_mut(&id).ok_or(Error::NotFound)?;
-        self.key_changes.end(id);
+        self.key_changes.drop_lists(id);
         Ok(Keys(std::mem::take(&mut lease.keys)))
     }
 
@@ -220,7 +214,7 @@ impl Lessor {
     /// [`Error::NotFound`].
     pub fn revoke(&mut self, id: LeaseId) -> Result<Keys, Error> {
         let lease = self.leases.remove(&id).ok_or(Error::NotFound)?;
-        self.key_changes.end(id);
+        self.key_changes.drop_lists(id);
         if let Some(primary) = &mut self.primary {
             let leases = &self.leases;
             let alive = |slot: &Slot| leases.get(&slot.id).is_some_and(|l| l.generation == slot.generation);
@@ -242,7 +236,7 @@ impl Lessor {
         if remaining_ttl > 0 {
             lease.checkpoints_sent = lease.checkpoints_sent.saturating_sub(1);
         } else {
-            // The request to clear was proposed after all checkpoints.
+            // The request to clear was proposed after all pending checkpoints, so none of them is still in flight.
             lease.checkpoints_sent = 0;
             lease.clearings_sent = lease.clearings_sent.saturating_sub(1);
         }
@@ -257,7 +251,7 @@ impl Lessor {
         let lease = self.leases.get_mut(&id).ok_or(Error::NotFound)?;
         if !lease.keys.contains(key) {
             lease.keys.insert(key.into());
-            self.key_changes.note(id, key);
+            self.key_changes.record_change(id, key);
         }
         Ok(())
     }
@@ -266,7 +260,7 @@ impl Lessor {
     pub fn detach(&mut self, id: LeaseId, key: &[u8]) {
         if let Some(lease) = self.leases.get_mut(&id) {
             lease.keys.remove(key);
-            self.key_changes.note(id, key);
+            self.key_changes.record_change(id, key);
         }
     }
 
@@ -292,17 +286,16 @@ impl Lessor {
     /// Makes this member the primary. Every lease gets the remaining time of its last checkpoint, or its full
     /// time to live, which is never less than its client was promised.
     ///
-    /// If many leases would expire in the same second, later ones are moved back, so that a leader change
-    /// does not cause a burst of revocations.
+    /// If many leases would expire in the same second, some deadlines are postponed, so that a leader change does not cause a burst of revocations.
     ///
     /// Call it after all entries of earlier terms are applied. Before that, a lease whose checkpoint was
     /// cleared would expire too early.
     pub fn promote(&mut self, now: Duration) -> PrimaryTerm {
-        let each_second = match self.leases.len() >= self.config.revoke_rate {
+        let max_per_second = match self.leases.len() >= self.config.revoke_rate {
             true => (self.config.revoke_rate / 4 * 3).max(1),
             false => usize::MAX,
         };
-        let mut spread = Spread::new(self.leases.values().map(Lease::span), each_second);
+        let mut spread = DeadlineSpread::new(self.leases.values().map(Lease::span), max_per_second);
         let mut primary = Primary {
             clock: Clock::new(self.config.longest_gap, now),
             backlog: Backlog::default(),
@@ -311,7 +304,7 @@ impl Lessor {
             revoking: Vec::new(),
         };
         let mut slots = Vec::with_capacity(self.leases.len());
-        // The nanoseconds differ from term to term, also across restarts.
+        // The order in which leases get their early checkpoints is rotated by the clock's nanoseconds, which differ from term to term, also across restarts.
         let count = self.leases.len();
         let ranks = (0..count).map(|at| (at + now.subsec_nanos() as usize) % count);
         for (rank, (&id, lease)) in ranks.zip(&mut self.leases) {
@@ -319,7 +312,7 @@ impl Lessor {
             lease.checkpoint_queued = false;
             (lease.checkpoints_sent, lease.clearings_sent) = (0, 0);
             slots.push(Slot { at: lease.deadline, id, generation: lease.generation });
-            // Soon, so that a lease expires even if leaders change often.
+            // The first checkpoint comes soon, so that a lease expires even if leaders change often.
             let turn = EARLY_PACE.saturating_mul(u32::try_from(rank / EARLY_LEASES).unwrap_or(u32::MAX));
             let pace = (lease.full_span() / FIRST_CHECKPOINT).max(turn.min(lease.span() / 2));
             queue_checkpoint(&self.config, &mut primary, id, lease, now, pace);
@@ -362,13 +355,9 @@ impl Lessor {
         if primary.has_expired(lease, now) {
             return Err(Error::Expired);
         }
-        // Also if the checkpoint has to be cleared first, which may take longer than the lease has left. A promotion may
-        // have moved the deadline further back. It must not decrease, because the slot in the queue has to stay a lower
-        // bound.
+        // The deadline is extended even if the checkpoint has to be cleared first, since that may take longer than the lease has left. The deadline never decreases, although a promotion may have postponed it beyond the full time to live: the slot in the queue has to stay a lower bound.
         lease.deadline = lease.deadline.max(now.saturating_add(lease.full_span()));
-        // A checkpoint that is proposed and not applied counts too: the next primary would take it for the
-        // remaining time after this renewal.
-        // Planted: such a checkpoint makes the renewed lease expire too early.
+        // A checkpoint that is proposed and not applied counts too: the next primary would mistake it for the remaining time after this renewal. Planted: such a checkpoint makes the renewed lease expire too early.
         let sent = lease.checkpoints_sent > 0 && !planted::is("checkpoint-after-renewal");
         if lease.checkpoint > 0 || sent {
             lease.clearings_sent += 1;
@@ -380,8 +369,7 @@ impl Lessor {
         Ok(Renewal::Renewed(lease.ttl))
     }
 
-    /// Keeps a lease whose renewal has arrived and waits for its read round, however long that takes. A later expiry is always
-    /// safe, but nothing may be promised to the client before [`Lessor::renew`].
+    /// Extends the deadline of a lease whose renewal has arrived and still waits for the quorum to confirm the leader. A later expiry is always safe, but nothing may be promised to the client before [`Lessor::renew`].
     pub fn defer_expiry(&mut self, id: LeaseId, now: Duration) {
         let (Some(primary), Some(lease)) = (&self.primary, self.leases.get_mut(&id)) else { return };
         let now = primary.clock.read(now);
@@ -392,7 +380,7 @@ impl Lessor {
 
     /// Records the commit index and the applied index. Call it at every tick, before [`Lessor::expired`]: no lease
     /// expires while a renewal that arrived in time may be waiting for entries to be applied.
-    pub fn note_backlog(&mut self, now: Duration, committed: u64, applied: u64) {
+    pub fn record_backlog(&mut self, now: Duration, committed: u64, applied: u64) {
         if let Some(primary) = &mut self.primary {
             primary.backlog.tick(primary.clock.tick(now), committed, applied);
         }
@@ -456,8 +444,7 @@ impl Lessor {
                 continue; // The lease has expired.
             }
             due.extend(checkpoint(lease, left).map(|remaining_ttl| (id, remaining_ttl)));
-            // The next one is queued at once, in case this one is lost. They get more frequent towards the
-            // end, so that a new primary never gives a lease more than twice its remaining time.
+            // The next checkpoint is queued at once, in case this one is lost. Checkpoints get more frequent towards the end, so that a new primary never gives a lease more than twice its remaining time.
             if left > MIN_CHECKPOINT_PACE {
                 let pace = lease.pace.saturating_mul(2).min(left / 2);
                 queue_checkpoint(&self.config, primary, id, lease, now, pace);
@@ -466,21 +453,19 @@ impl Lessor {
         due
     }
 
-    /// A checkpoint of every lease whose remaining time is less than the log says, by id. Propose them before
-    /// this member transfers its leadership or stops, so that the next primary continues with the exact
-    /// remaining times.
+    /// A checkpoint of every lease whose remaining time is less than what the log records, by id. Propose them before this member transfers its leadership or stops, so that the next primary continues with the exact remaining times.
     ///
     /// Empty on a member that is not the primary.
     pub fn last_checkpoints(&mut self, now: Duration) -> Vec<(LeaseId, i64)> {
         let disabled = self.config.checkpoint_interval.is_none() || planted::is("short-leases-begin-anew");
         let Some(primary) = self.primary.as_ref().filter(|_| !disabled) else { return Vec::new() };
         let now = primary.clock.read(now);
-        let noted = self.leases.iter_mut().filter_map(|(&id, lease)| {
-            // The revocation of an expired lease may be lost now, so it gets the minimum.
+        let last = self.leases.iter_mut().filter_map(|(&id, lease)| {
+            // The revocation of an expired lease may be lost with the leadership, so such a lease gets the minimum checkpoint of one second.
             let left = lease.deadline.saturating_sub(now).max(MIN_CHECKPOINT_PACE);
             checkpoint(lease, left).map(|remaining_ttl| (id, remaining_ttl))
         });
-        noted.collect()
+        last.collect()
     }
 
     /// Advances the primary's clock, for `cairn dev`. Returns the leases that have expired by then.
@@ -497,9 +482,7 @@ impl Lessor {
             && self.leases.get(&id).is_some_and(|lease| lease.deadline <= self.read_clock(now))
     }
 
-    /// The earliest time at which [`Lessor::expired`] or [`Lessor::checkpoints_due`] may return anything, if the process
-    /// runs all the time since the promotion.
-    /// `None` if this member is not the primary or there are no leases.
+    /// The earliest time at which [`Lessor::expired`] or [`Lessor::checkpoints_due`] may return anything, assuming that the process was never paused since the promotion. `None` if this member is not the primary or there are no leases.
     pub fn next_event(&self) -> Option<Duration> {
         let primary = self.primary.as_ref()?;
         let times = [primary.expiries.first(), primary.checkpoints.first()];
@@ -518,7 +501,7 @@ impl Lessor {
         self.leases.len()
     }
 
-    /// Whether there are none.
+    /// Whether there are no leases.
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty()
     }
@@ -549,9 +532,7 @@ impl Lessor {
         self.leases.get(&id).map_or(0, |lease| lease.keys.len())
     }
 
-    /// Up to `limit` keys of a lease behind `after`, in byte order. Reading them in pages avoids holding the
-    /// lessor's lock for long. Keys that are attached or detached between two pages may be in the list or
-    /// not. Empty if the lease does not exist.
+    /// Up to `limit` keys of a lease that follow `after`, in byte order. Reading them in pages avoids holding the lessor's lock for long. Keys that are attached or detached between two pages may be in the list or not. Empty if the lease does not exist.
     pub fn keys_after(&self, id: LeaseId, after: Option<&[u8]>, limit: usize) -> Vec<Box<[u8]>> {
         let Some(lease) = self.leases.get(&id) else { return Vec::new() };
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
@@ -568,12 +549,11 @@ impl Lessor {
         self.leases.get(&id).is_some_and(|lease| lease.keys.contains(key))
     }
 
-    /// Up to `limit` leases behind `after`, by id, each with its deadline; zero if this member is not the primary. Reading
-    /// them in pages avoids holding the lessor's lock for long.
+    /// Up to `limit` leases that follow `after`, by id, each with its deadline; zero if this member is not the primary. Reading them in pages avoids holding the lessor's lock for long.
     pub fn page(&self, after: Option<LeaseId>, limit: usize) -> Vec<(Duration, LeaseId)> {
         let deadline = |lease: &Lease| if self.is_primary() { lease.deadline } else { Duration::ZERO };
-        let behind = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-        self.leases.range(behind).take(limit).map(|(&id, lease)| (deadline(lease), id)).collect()
+        let following = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.leases.range(following).take(limit).map(|(&id, lease)| (deadline(lease), id)).collect()
     }
 
     /// The expected contents of the lease table, by id, for checks.
@@ -588,7 +568,7 @@ impl Lessor {
         self.primary.as_ref().map_or(0, |primary| primary.expiries.len() + primary.checkpoints.len())
     }
 
-    /// The time that deadlines are measured in.
+    /// Converts `now` to the clock of the deadlines, which is the primary's clock if this member is the primary.
     fn read_clock(&self, now: Duration) -> Duration {
         self.primary.as_ref().map_or(now, |primary| primary.clock.read(now))
     }
@@ -612,8 +592,7 @@ impl Lessor {
     }
 }
 
-/// Schedules the next checkpoint of a lease, `pace` from now. If the queue already has a slot for the lease,
-/// it comes up earlier and is queued again.
+/// Schedules the next checkpoint of a lease, `pace` from now. If the queue already has a slot for the lease, no second slot is added; the old slot is queued again if it comes up too early.
 fn queue_checkpoint(
     config: &Config,
     primary: &mut Primary,
@@ -637,14 +616,13 @@ fn queue_checkpoint(
     }
 }
 
-/// The seconds for a checkpoint of a lease with `left` remaining, if the log needs one. It counts as proposed
-/// from here on.
+/// Returns the seconds for a checkpoint of a lease with `left` remaining, and counts the checkpoint as proposed. `None` if no checkpoint is needed or allowed.
 fn checkpoint(lease: &mut Lease, left: Duration) -> Option<i64> {
     let remaining_ttl = i64::try_from(ceil_seconds(left)).unwrap_or(i64::MAX);
-    // A checkpoint proposed after a request to clear would not be cleared by it.
-    let worth_it = remaining_ttl < lease.seconds() && lease.clearings_sent == 0;
-    lease.checkpoints_sent += u32::from(worth_it);
-    worth_it.then_some(remaining_ttl)
+    // No checkpoint is proposed while a request to clear is pending. It would be applied after that request, and would outlive the renewal.
+    let is_needed = remaining_ttl < lease.seconds() && lease.clearings_sent == 0;
+    lease.checkpoints_sent += u32::from(is_needed);
+    is_needed.then_some(remaining_ttl)
 }
 
 fn ceil_seconds(span: Duration) -> u64 {

@@ -23,15 +23,12 @@
 //!   but at least every five minutes, or every hundredth of its time to live if that is longer;
 //! - of all leases in the first seconds of a primary term, after 1 s, 2 s more, 4 s more and so on until they
 //!   are renewed, because the next leader change may follow soon. Leases of over seven hours begin later, in proportion.
-//!   So do those after the first 256, so that the cost of a new term does not grow with their number.
+//!   So do all leases after the first 256, so that the cost of a new term does not grow with their number.
 //!
 //! The first renewal after a checkpoint clears it through the log before the response is sent. Otherwise a later
 //! primary would expire the renewed lease too early. Concurrent renewals share one entry.
 //!
-//! A primary can be paused: its process is stopped, or its machine is suspended or migrated. The pause does not count
-//! against leases, because no client could renew one ([`Config::longest_gap`]). If another member has become the leader
-//! meanwhile, that member's deadlines apply. Nor does a lease expire while its renewal may be waiting for a long entry
-//! to be applied ([`Lessor::note_backlog`]). A primary whose threads are blocked leaves out its ticks, and so counts as paused.
+//! A primary can be paused: its process is stopped, or its machine is suspended or migrated. The pause does not count against leases, because no client could renew one ([`Config::longest_gap`]). If another member has become the leader meanwhile, that member's deadlines apply. Nor does a lease expire while its renewal may be waiting for a long entry to be applied ([`Lessor::record_backlog`]). A primary whose threads are blocked skips its ticks, and so counts as paused.
 //!
 //! ```text
 //!   ttl 900 s                       state in the log         a new primary gives it
@@ -51,6 +48,8 @@
 //!
 //! This crate has no clock (`now` is an argument: the time since a fixed origin), no log, no storage and no
 //! thread. [`Lessor`] returns what must be proposed or stored; `apply`, `engine` and `server` do it.
+//!
+//! `planted::is` enables a deliberate bug, in test builds only, to prove that the tests detect it.
 //!
 //! Start reading at [`Lessor`].
 #![forbid(unsafe_code)]

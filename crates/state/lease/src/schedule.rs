@@ -14,8 +14,7 @@ pub(crate) struct Slot {
     pub(crate) generation: u64,
 }
 
-/// Number of stale slots that are always allowed, so that few leases do not cause a sweep at every
-/// revocation.
+/// The number of stale slots that are always tolerated, so that a lessor with few leases does not sweep at every revocation.
 const SLACK: usize = 1024;
 
 /// A min-heap of [`Slot`]s. The caller checks whether a slot is stale.
@@ -47,10 +46,10 @@ impl Schedule {
     }
 
     /// Removes stale slots, for which `alive` is false, once there are more of them than valid ones.
-    pub(crate) fn sweep(&mut self, living: usize, mut alive: impl FnMut(&Slot) -> bool) {
-        if self.heap.len() > 2 * living + SLACK {
+    pub(crate) fn sweep(&mut self, live_count: usize, mut alive: impl FnMut(&Slot) -> bool) {
+        if self.heap.len() > 2 * live_count + SLACK {
             self.heap.retain(|Reverse(slot)| alive(slot));
-            self.heap.shrink_to(2 * living + SLACK);
+            self.heap.shrink_to(2 * live_count + SLACK);
         }
     }
 

@@ -1,16 +1,16 @@
-//! Spreads the ends of leases over time: a new primary gives many of them the same time.
+//! Spreads the deadlines of leases over time. A new primary restarts all leases at once, so those with the same time to live would otherwise expire in the same second.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The seconds in which leases end, of which each takes a limited number. Leases with less time come first.
-pub(crate) struct Spread {
-    each_second: usize,
-    /// The next free place for leases with so much time.
+/// Assigns each lease the second in which it expires, with at most `max_per_second` leases per second. Leases with less time to live get the earlier seconds.
+pub(crate) struct DeadlineSpread {
+    max_per_second: usize,
+    /// For each time to live, the next free position for a lease that has it.
     places: BTreeMap<Duration, Place>,
 }
 
-/// A second, and the number of leases that end in it already.
+/// A second, counted from now, and the number of leases that already expire in it.
 #[derive(Clone, Copy, Default)]
 struct Place {
     second: Duration,
@@ -18,17 +18,17 @@ struct Place {
 }
 
 impl Place {
-    fn skip(&mut self, count: usize, each_second: usize) {
+    fn skip(&mut self, count: usize, max_per_second: usize) {
         let taken = self.taken.saturating_add(count);
-        let seconds = u64::try_from(taken / each_second).unwrap_or(u64::MAX);
+        let seconds = u64::try_from(taken / max_per_second).unwrap_or(u64::MAX);
         self.second = self.second.saturating_add(Duration::from_secs(seconds));
-        self.taken = taken % each_second;
+        self.taken = taken % max_per_second;
     }
 }
 
-impl Spread {
-    /// `times` are those of all leases that will get a place.
-    pub(crate) fn new(times: impl Iterator<Item = Duration>, each_second: usize) -> Self {
+impl DeadlineSpread {
+    /// Plans the seconds. `times` must have the time to live of every lease that will be passed to [`DeadlineSpread::place`].
+    pub(crate) fn new(times: impl Iterator<Item = Duration>, max_per_second: usize) -> Self {
         let mut counts = BTreeMap::<Duration, usize>::new();
         times.for_each(|time| *counts.entry(time).or_default() += 1);
         let mut next = Place::default();
@@ -37,18 +37,18 @@ impl Spread {
                 next = Place { second: time, taken: 0 };
             }
             let first = next;
-            next.skip(count, each_second);
+            next.skip(count, max_per_second);
             (time, first)
         });
         let places = places.collect();
-        Self { each_second, places }
+        Self { max_per_second, places }
     }
 
-    /// When a lease with so much time ends: then, or later.
+    /// Returns how long from now a lease with `time` to live expires. That is `time`, or later if that second is full.
     pub(crate) fn place(&mut self, time: Duration) -> Duration {
         let Some(place) = self.places.get_mut(&time) else { return time };
         let second = place.second;
-        place.skip(1, self.each_second);
+        place.skip(1, self.max_per_second);
         second
     }
 }

@@ -15,7 +15,7 @@ fn seconds(s: u64) -> Duration {
 }
 
 #[test]
-fn a_hundred_thousand_leases_of_one_second_end_in_bounded_batches() {
+fn many_simultaneous_leases_expire_in_bounded_batches() {
     let mut lessor = Lessor::new(config());
     lessor.promote(Duration::ZERO);
     for id in 1..=100_000 {
@@ -183,7 +183,7 @@ fn each_of_many_leases_has_a_checkpoint_after_half_its_time_or_five_minutes() {
 }
 
 #[test]
-fn many_leases_end_although_each_leader_crashes_after_seconds() {
+fn many_leases_expire_although_each_leader_crashes_after_seconds() {
     let (mut lessor, mut random) = (with_leases(300, 36_000), testkit::Random::new(1));
     (301..1_000).for_each(|id| _ = lessor.grant(LeaseId(id), 20, Duration::ZERO));
     (0..80).for_each(|_| _ = lead(&mut lessor, Duration::from_nanos(random.below(1_000_000)), 5));

@@ -1,8 +1,6 @@
-//! Decides whether a member can do without the files that its conversions have kept.
+//! Decides whether the old files that a member's conversions have kept can be deleted.
 //!
-//! It can if its present database is readable from end to end. The check takes no lock, so the member may run. Both databases keep
-//! the pages of their last commit until the next one, which changes the beginning of the file. So an error proves damage if the
-//! beginning has stayed the same. If it changes during every attempt, a busy member is using the database.
+//! They can if the member's present database is readable from end to end. The check takes no lock, so the member may run. redb and bbolt both keep the pages of their last commit until the next commit, which changes the beginning of the file. So a read error proves damage if the beginning has stayed the same. If it changes during every attempt, a busy member is using the database.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -21,22 +19,22 @@ const BEGINNING: u64 = 128 << 10;
 /// The directories with the old files of conversions, for [`DataDir::remove_converted`].
 ///
 /// # Errors
-/// There are some, and they may hold the last readable database.
+/// There are old files, and they may hold the last readable database.
 pub fn dispensable(dirs: &DataDir) -> Result<Vec<PathBuf>, Error> {
     dirs.recover()?;
     let kept = dirs.converted()?;
     let Some(first) = kept.first() else { return Ok(kept) };
-    let verdict = if dirs.has_database() {
+    let usable = if dirs.has_database() {
         check(&dirs.database(), &kept, read_cairn)
     } else if dirs.has_etcd_database() {
         check(&dirs.etcd_database(), &kept, read_etcd)
     } else {
         Err("the member's database is missing or empty".to_owned())
     };
-    // A start that finds no database creates one before it fails.
+    // A start that finds no database creates an empty one before it fails, and that is no replacement for the old files.
     let is_new = !has_data(dirs) && kept.iter().any(|old| has_data(&dirs.with_member(old.clone())));
-    let verdict =
-        verdict.and(if is_new { Err("the member's database has no data".to_owned()) } else { Ok(()) });
+    let usable =
+        usable.and(if is_new { Err("the member's database has no data".to_owned()) } else { Ok(()) });
     let refusal = |why| {
         let advice = "Nothing was deleted. Restore or replace the member first";
         Error::refused(
@@ -44,7 +42,7 @@ pub fn dispensable(dirs: &DataDir) -> Result<Vec<PathBuf>, Error> {
             format!("this may be the last readable copy of the data, since {why}. {advice}"),
         )
     };
-    verdict.map_err(refusal).map(|()| kept)
+    usable.map_err(refusal).map(|()| kept)
 }
 
 /// False if no entry was ever applied to the database of this member.
@@ -58,7 +56,7 @@ fn has_data(dirs: &DataDir) -> bool {
 /// Reads a database.
 type Read = fn(&Path) -> Result<(), Box<dyn std::error::Error>>;
 
-/// Says why `database` cannot take the place of `kept`.
+/// Checks that `database` can replace the old files in `kept`. The error is the reason why it cannot.
 fn check(database: &Path, kept: &[PathBuf], read: Read) -> Result<(), String> {
     let name = database.display();
     let unreadable = |error: &dyn std::error::Error| format!("{name} cannot be read ({error})");

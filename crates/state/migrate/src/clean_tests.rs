@@ -8,7 +8,7 @@ use backend::{Backend, Storage};
 use datadir::DataDir;
 
 use crate::test_member::create_member;
-use crate::{V2Keys, dispensable, export_in_place, take_over};
+use crate::{V2Keys, dispensable, export_in_place, convert_from_etcd};
 
 /// A member after a conversion, and its present database.
 fn converted(is_cairn: bool) -> (tempfile::TempDir, DataDir, PathBuf) {
@@ -17,7 +17,7 @@ fn converted(is_cairn: bool) -> (tempfile::TempDir, DataDir, PathBuf) {
     create_member(&dirs);
     export_in_place(&dirs, Default::default(), &mut |_, _, _| {}).unwrap();
     if is_cairn {
-        take_over(&dirs, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
+        convert_from_etcd(&dirs, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
     }
     let database = if is_cairn { dirs.database() } else { dirs.etcd_database() };
     (dir, dirs, database)
@@ -73,7 +73,7 @@ fn the_old_files_stay_if_the_database_is_missing_or_new_or_one_of_them() {
 }
 
 #[test]
-fn the_old_files_go_beside_a_member_that_holds_its_database_but_the_copies_of_an_operator_stay() {
+fn old_files_of_a_running_member_go_but_operator_copies_stay() {
     for is_cairn in [true, false] {
         let (_dir, dirs, database) = converted(is_cairn);
         let kept = dirs.converted().unwrap();

@@ -1,4 +1,4 @@
-//! Checks whether a member's database, restored without the member, has everything that the member had.
+//! Checks, before a restore from a member's raw database file, that the file lacks no writes that are only in the member's WAL.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -65,7 +65,7 @@ pub fn check_complete(file: &Path, wal_dir: Option<&Path>) -> Result<(), Error> 
     Err(Error::refused(file, why))
 }
 
-/// Describes what the WAL in `dir` has beyond its database, if anything.
+/// Describes what the WAL in `dir` has that its database lacks, if anything.
 pub(crate) fn lacking(recovered: &wal::Recovered, dir: &Path) -> Option<String> {
     let is_request = |entry: &&Entry| entry.kind == EntryKind::Normal && !entry.data.is_empty();
     match (&recovered.install, recovered.entries.iter().filter(is_request).count()) {

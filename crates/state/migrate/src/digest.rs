@@ -1,7 +1,7 @@
 //! Compares the contents of two stores by a hash and a size.
 //!
 //! For a history without compactions, the hash is that of etcd's `HashKV`, continued over leases, users, roles and
-//! alarms. The consistent index and the members are not included, since they are written anew.
+//! alarms. The consistent index and the members are not included, since a conversion rewrites them.
 
 use std::io::{Read, Seek};
 use std::ops::ControlFlow;
@@ -21,7 +21,7 @@ pub(crate) struct Digest {
     hash: u32,
     /// The number of rows and entries.
     pub(crate) pairs: u64,
-    /// Their size in Cairn's store.
+    /// The size of those rows in Cairn's store.
     pub(crate) bytes: u64,
 }
 

@@ -23,7 +23,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// For `map_err`.
+    /// A function for `map_err`, which turns an I/O error into [`Error::Io`].
     pub(crate) fn io<'a>(doing: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> Error + 'a {
         move |error| Error::Io(doing, path.to_owned(), error)
     }

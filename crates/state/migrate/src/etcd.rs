@@ -1,4 +1,4 @@
-//! The files of an etcd member.
+//! Reads the files of a stopped etcd member, and writes etcd's `.snap` files.
 //!
 //! etcd commits its database every 100 ms, and syncs its log at once. After a crash the last acknowledged writes are
 //! in the log alone.
@@ -40,9 +40,9 @@ pub(crate) struct EtcdMember {
     pub(crate) metadata: Vec<u8>,
     /// Term, vote and commit index.
     pub(crate) hard_state: HardState,
-    /// The entries behind the database.
+    /// The entries after the last one in the database.
     pub(crate) entries: Vec<Entry>,
-    /// Entries before that, for followers that are a little behind.
+    /// The last entries that the database already has, for followers that are a little behind.
     pub(crate) recent: RecentEntries,
     /// The keys of the v2 API after all entries.
     pub(crate) v2_keys: KeySet,
@@ -53,7 +53,7 @@ impl EtcdMember {
     /// Reads a member that runs with this `--max-learners`.
     ///
     /// # Errors
-    /// It is running, damaged or incomplete. Nothing has changed.
+    /// The member is running, damaged or incomplete. Nothing has changed.
     pub(crate) fn read(dirs: &DataDir, max_learners: usize) -> Result<EtcdMember, Error> {
         let mut database = dirs.etcd_database();
         let lock = lock(dirs, &database)?;
@@ -113,8 +113,7 @@ impl EtcdMember {
         Ok(etcd)
     }
 
-    /// Checks that Cairn can apply all entries behind the database, and replaces the changes of members that etcd refuses. No member of
-    /// etcd may be left to ask when they are applied.
+    /// Checks that Cairn can apply all entries after the database's last one, and replaces the configuration changes that etcd would reject. When Cairn applies them, no etcd member may be left to query about the outcome.
     fn correct_entries(
         &mut self,
         wal_dir: &Path,
@@ -140,7 +139,7 @@ impl EtcdMember {
     }
 }
 
-/// Takes the lock that bbolt takes on a database.
+/// Locks a database file in the same way as bbolt.
 pub(crate) fn lock(dirs: &DataDir, database: &Path) -> Result<Box<dyn Guard>, Error> {
     dirs.file_system().lock_file(database).map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => Error::InUse(database.to_owned()),
@@ -158,15 +157,15 @@ pub fn is_etcds(dirs: &DataDir) -> bool {
     DatabaseInfo::read(dirs, &dirs.etcd_database()).is_ok()
 }
 
-/// What the database says about its state.
+/// The metadata in etcd's database.
 #[derive(Default)]
 pub(crate) struct DatabaseInfo {
     pub(crate) index: u64,
-    /// 0 up to etcd 3.4.
+    /// The term of the entry `index`, or 0 up to etcd 3.4.
     term: u64,
-    /// None up to etcd 3.4.
+    /// The cluster version, or None up to etcd 3.4.
     version: Option<String>,
-    /// None up to etcd 3.4.
+    /// Raft's encoded configuration, or None up to etcd 3.4.
     conf_state: Option<Vec<u8>>,
     members: BTreeMap<Vec<u8>, Vec<u8>>,
     removed: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -241,10 +240,9 @@ impl RecentEntries {
         RecentEntries { after: (index, term), entries: VecDeque::new(), bytes: 0 }
     }
 
-    fn push(&mut self, entry: Entry, is_doubtful: bool) {
-        // A follower may run a version that stops at v2 requests, and may find no etcd to ask about a doubtful change. It gets a
-        // snapshot instead.
-        if is_doubtful || apply::is_v2(&entry) {
+    fn push(&mut self, entry: Entry, is_undecided: bool) {
+        // The recent entries begin again after such an entry, so that a follower gets a snapshot instead. The follower may run a release that stops at a v2 request, or find no etcd to query about a configuration change whose outcome is undecided.
+        if is_undecided || apply::is_v2(&entry) {
             *self = RecentEntries::after(entry.index, entry.term);
             return;
         }
@@ -278,10 +276,10 @@ fn replay(
             return Ok((stored.membership(), v2_keys, None));
         };
         for entry in entries {
-            let is_doubtful = members.follow(&entry, stored)?;
+            let is_undecided = members.follow(&entry, stored)?;
             v2_keys.follow(&entry);
             done = entry.index;
-            recent.push(entry, is_doubtful);
+            recent.push(entry, is_undecided);
         }
     }
     Ok((members, v2_keys, Some(recent)))

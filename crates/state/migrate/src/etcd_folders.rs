@@ -1,7 +1,6 @@
-//! Follows the runbooks for etcd that take `member/snap` and `member/wal` for the whole member.
+//! Detects what an operator has done with a runbook for etcd, which treats `member/snap` and `member/wal` as the whole member.
 //!
-//! Cairn's database and state files are beside those two folders. But a member that such scripts may manage has its
-//! database's second name `snap/db`, so a start can see what a runbook has done:
+//! Cairn's database and state files are beside those two folders. But a member that such scripts may manage has a hard link to its database at `snap/db`, so a start can see what a runbook has done:
 //!
 //! | `snap/db` | the WAL | the start |
 //! |---|---|---|
@@ -14,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use apply::{LogMatch, Machine};
 use backend::Backend;
-use datadir::{Data, DataDir, Identity, MemberState, Origin, Replacement, SecondName};
+use datadir::{Data, DataDir, Identity, MemberState, Origin, Replacement, DbHardLink};
 use raft::{Index, Term};
 
 use crate::error::Error;
@@ -24,12 +23,12 @@ use crate::{log, log_id, restored};
 /// What an operator has done to `member/snap` and `member/wal`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EtcdFolders {
-    /// Nothing that changes which data the member has.
+    /// Nothing was done that changes which data the member has.
     #[default]
     Unchanged,
-    /// Both are emptied.
+    /// Both folders were emptied.
     Emptied,
-    /// Both are a copy, of Cairn or of etcd, which is to replace the member's data.
+    /// Both folders hold a copy from Cairn or etcd, which is to replace the member's data.
     Replaced,
 }
 
@@ -39,14 +38,14 @@ impl EtcdFolders {
     /// # Errors
     /// The disk has failed, or another process uses the WAL.
     pub fn of(dir: &DataDir, state: &MemberState, data: Data) -> Result<EtcdFolders, Error> {
-        let had_second_name = state.deployment.has_second_name && dir.database_exists()?;
-        let is_replaced = match dir.second_name()? {
-            SecondName::Missing if had_second_name && data == Data::LostWal => {
-                let is_emptied = dir.is_wal_removed()? && dir.can_link_second_name();
+        let had_db_hard_link = state.deployment.has_db_hard_link && dir.database_exists()?;
+        let is_replaced = match dir.db_hard_link()? {
+            DbHardLink::Missing if had_db_hard_link && data == Data::LostWal => {
+                let is_emptied = dir.is_wal_removed()? && dir.can_create_db_hard_link();
                 return Ok(if is_emptied { EtcdFolders::Emptied } else { EtcdFolders::Unchanged });
             }
-            SecondName::OtherDatabase => dir.wal_exists()? && is_wal_of_copy(dir, state)?,
-            SecondName::Foreign if had_second_name => has_replacing_etcd(dir)?,
+            DbHardLink::OtherDatabase => dir.wal_exists()? && is_wal_of_copy(dir, state)?,
+            DbHardLink::Foreign if had_db_hard_link => has_replacing_etcd(dir)?,
             _ => false,
         };
         Ok(if is_replaced { EtcdFolders::Replaced } else { EtcdFolders::Unchanged })
@@ -60,16 +59,14 @@ fn is_wal_of_copy(dir: &DataDir, state: &MemberState) -> Result<bool, Error> {
     let (copy, copy_index) = match_of_copy(dir, state, has_new_wal)?;
     Ok(match (own, copy) {
         (_, LogMatch::Different) | (LogMatch::Same, LogMatch::Unknown) => false,
-        // The later state may have a raised revision, which no entry of the WAL repeats.
+        // The database with the higher index wins, since it may have a raised revision, which no entry of the WAL repeats.
         (LogMatch::Same, LogMatch::Same) => copy_index > own_index,
-        // Where no request decides, the operator's copy counts, as for etcd.
+        // If comparing the requests decides nothing, the operator's copy wins, as it would with etcd.
         (LogMatch::Unknown | LogMatch::Different, _) => !planted::is("copied-database-ignored"),
     })
 }
 
-/// As [`match_with_wal`], for the database at `snap/db`. It also differs if the WAL goes on from a snapshot that it lacks,
-/// or if it was just restored, and the WAL is not of that restore. `has_new_wal` is true if the member's own database is intact,
-/// and shows that the WAL was replaced too.
+/// As [`match_with_wal`], for the database at `snap/db`. That database also differs if the WAL continues from a snapshot that it lacks, or if it was just restored, and the WAL is not of that restore. `has_new_wal` is true if the member's own database is intact, and shows that the WAL was replaced too.
 fn match_of_copy(dir: &DataDir, state: &MemberState, has_new_wal: bool) -> Result<(LogMatch, u64), Error> {
     let (found, index) = match_with_wal(dir, &dir.etcd_database())?;
     if found != LogMatch::Unknown {
@@ -126,13 +123,12 @@ fn has_replacing_etcd(dir: &DataDir) -> Result<bool, Error> {
         && read_log_after(dir, etcd.index)?.is_some())
 }
 
-/// Makes a directory whose folders are [emptied](EtcdFolders::Emptied) an empty one. Returns where its data are kept,
-/// under a name with `time`.
+/// Empties a directory whose folders are [emptied](EtcdFolders::Emptied). Returns the path where its data is kept, which has `time` in its name.
 ///
 /// # Errors
 /// The disk has failed. [`DataDir::recover`] then leaves the old member or the empty one.
 pub fn empty(dir: &DataDir, time: &str) -> Result<PathBuf, Error> {
-    let _alone = dir.lock()?;
+    let _lock = dir.lock()?;
     let staged = dir.stage(Replacement::Repair(time.to_owned()))?;
     // A replica's first snapshot and a restore need a directory without any file.
     staged.dir().replace_state(|_| MemberState::default())?;
@@ -145,12 +141,12 @@ pub fn empty(dir: &DataDir, time: &str) -> Result<PathBuf, Error> {
 /// # Errors
 /// The disk has failed. Another call continues.
 pub fn adopt_copy(dir: &DataDir, time: &str) -> Result<Option<PathBuf>, Error> {
-    let _alone = dir.lock()?;
+    let _lock = dir.lock()?;
     let kept = dir.database_exists()?.then(|| dir.set_database_aside(time)).transpose()?;
-    if dir.second_name()? == SecondName::Foreign {
+    if dir.db_hard_link()? == DbHardLink::Foreign {
         return Ok(kept);
     }
-    // A directory that still has its IDs has only lost the first name of its database.
+    // A directory that still has its directory IDs has only lost `cairn.redb`, and `snap/db` is the same database.
     let known = dir.state()?.identity;
     if known.directory_ids.is_none()
         && let Some(identity) = identity_of_copy(dir, known.log_id)?
@@ -158,11 +154,11 @@ pub fn adopt_copy(dir: &DataDir, time: &str) -> Result<Option<PathBuf>, Error> {
         // The copy is of another history, so nothing that is known about the member's data holds for it.
         dir.replace_state(|state| MemberState { identity, ..state.into_empty() })?;
     }
-    dir.adopt_second_name()?;
+    dir.adopt_db_hard_link()?;
     Ok(kept)
 }
 
-/// The identity of the copy at the second name, unless its WAL comes from the restore `known_log_id` too.
+/// The identity of the copy at `snap/db`. None if its WAL has `known_log_id`, and so comes from the same restore as the member.
 fn identity_of_copy(dir: &DataDir, known_log_id: Option<u64>) -> Result<Option<Identity>, Error> {
     let database = dir.etcd_database();
     let Some(position) = dir.log_position(&database)? else { return Ok(None) };

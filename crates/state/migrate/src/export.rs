@@ -10,7 +10,7 @@ use std::io::{self, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
 
 use apply::for_etcd::{self, Translated};
-use apply::recovery::{self, Facts, Surviving, Verdict, Way};
+use apply::recovery::{self, RecoveryFacts, Surviving, RecoveryDecision, RecoveryKind};
 use apply::{LogMatch, snapshot};
 use datadir::{Action, Data, DataDir, FileSystem as _, LargeFile, Local, Replacement};
 use raft::{Index, Snapshot, Term};
@@ -25,7 +25,7 @@ const HANDED_OVER: &str = "this member cannot be exported: a promoted replica ha
     after an export both clusters would accept writes. Export a member of the new cluster. Nothing has been \
     changed";
 
-/// What the operator allows an export to do in place of a cluster that has no quorum.
+/// The operator's overrides for an export. A cluster without a quorum needs them, since it cannot commit these changes itself.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Overrides {
     /// Export a fenced member, unless its cluster has handed over.
@@ -43,8 +43,8 @@ pub struct Exported {
     pub cluster_id: u64,
     /// The index and term of the last entry in the database.
     pub at: (Index, Term),
-    /// The number of entries behind it in the log.
-    pub behind: usize,
+    /// The number of entries in the log after the database's last one.
+    pub pending_entries: usize,
     /// The cluster version. An older etcd does not start.
     pub version: Option<String>,
     /// The path of Cairn's files.
@@ -75,7 +75,7 @@ pub fn export(
         Err(error) => return Err(Error::Io("read", to.to_owned(), error)),
     }
     dirs.recover()?;
-    let _alone = held(dirs)?;
+    let _lock = held(dirs)?;
     let copy = DataDir::new(to, None);
     copy.recover()?;
     let staged = copy.stage(Replacement::Create)?;
@@ -100,21 +100,21 @@ pub fn export_in_place(
     if dirs.contents()?.data == Data::Etcd && dirs.file_system().kind(&kept).is_ok() {
         return exported(dirs, kept);
     }
-    let _alone = held(dirs)?;
+    let _lock = held(dirs)?;
     let staged = dirs.stage(Replacement::ToEtcd)?;
     let exported = write(dirs, staged.dir(), overrides, progress)?;
     Ok(Exported { kept: staged.commit()?.member, ..exported })
 }
 
-/// The result of an earlier call.
+/// The result of an earlier export in place, read from the exported files.
 fn exported(dirs: &DataDir, kept: PathBuf) -> Result<Exported, Error> {
     let etcd = EtcdMember::read(dirs, usize::MAX)?;
     let (member_id, cluster_id) = log::ids(dirs.wal(), &etcd.metadata)?;
-    let (at, behind, version) = (etcd.at, etcd.entries.len(), etcd.version);
-    Ok(Exported { member_id, cluster_id, at, behind, version, kept })
+    let (at, pending_entries, version) = (etcd.at, etcd.entries.len(), etcd.version);
+    Ok(Exported { member_id, cluster_id, at, pending_entries, version, kept })
 }
 
-/// Locks a member of Cairn, so that it cannot start, and checks that it may be exported.
+/// Locks a Cairn member, so that it cannot start, and checks that it may be exported.
 fn held(dirs: &DataDir) -> Result<impl Sized + use<>, Error> {
     match dirs.contents()?.data {
         Data::Etcd => {
@@ -142,26 +142,26 @@ fn held(dirs: &DataDir) -> Result<impl Sized + use<>, Error> {
     Ok(locked)
 }
 
-/// Checks that etcd would allow clients no more than Cairn has.
+/// Refuses an export after which etcd would allow clients more than Cairn did: writes behind a fence, or reads of compacted history.
 fn check(dirs: &DataDir, translated: Translated, overrides: Overrides) -> Result<(), Error> {
     let Translated { fence, compacts, is_alone } = translated;
     let is_final = fence.as_ref().is_some_and(|fence| fence.successor.is_some());
-    let facts = Facts {
-        way: Way::Export,
+    let facts = RecoveryFacts {
+        recovery_kind: RecoveryKind::Export,
         surviving: Surviving::Nothing,
         is_explicit: overrides.lift_fence && !is_final,
         has_every_write: true,
         is_fenced: fence.is_some(),
     };
     let why = match recovery::decide(facts) {
-        Verdict::WouldLiftFence if is_final => HANDED_OVER.to_owned(),
-        Verdict::WouldLiftFence => format!(
+        RecoveryDecision::WouldLiftFence if is_final => HANDED_OVER.to_owned(),
+        RecoveryDecision::WouldLiftFence => format!(
             "this member cannot be exported: its cluster is fenced for the promotion of replica {}, and etcd \
              would accept writes. To use this cluster, start it with Cairn and run `cairn replica promote \
              --revert`; without a quorum, add --lift-fence. Nothing has been changed",
             fence.map(|fence| fence.name).unwrap_or_default()
         ),
-        // Peers that still run Cairn would have another compacted revision, and would raise floors that etcd ignores.
+        // Peers that still run Cairn would have another compacted revision, and would raise compaction floors that etcd ignores.
         _ if compacts && !is_alone && !overrides.compact => {
             "this member cannot be exported: its cluster keeps history that clients have compacted, and etcd \
              would serve that history. Follow 'Switch it off' in docs/tenants.md. Without a quorum, stop all \
@@ -211,19 +211,19 @@ fn write(
     let mut file = create(new, &path, bytes.len() as u64)?;
     file.write_all(&bytes).and_then(|()| file.sync()).map_err(Error::io("write", &path))?;
     log::write(new, &recovered.metadata, &meta, &recovered.hard_state, recovered.entries.iter())?;
-    new.update(|state| state.deployment.allows_takeover = true)?;
+    new.update(|state| state.deployment.allows_conversion = true)?;
     drop(held);
     Ok(Exported {
         member_id,
         cluster_id,
         at: (meta.index, meta.term),
-        behind: recovered.entries.len(),
+        pending_entries: recovered.entries.len(),
         version: taken.cluster_version()?,
         kept: PathBuf::new(),
     })
 }
 
-/// Creates a file for at least so many bytes, on the file system of `dir`.
+/// Creates a file for at least `bytes`, on the file system of `dir`.
 pub(crate) fn create(dir: &DataDir, path: &Path, bytes: u64) -> Result<Box<dyn LargeFile>, Error> {
     dir.file_system().create_large(path, bytes).map_err(Error::io("create", path))
 }

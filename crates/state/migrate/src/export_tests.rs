@@ -12,7 +12,7 @@ use datadir::DataDir;
 use raft::{Entry, EntryKind, Index, Term};
 
 use crate::test_member::create_member_with;
-use crate::{Error, Overrides, V2Keys, export_in_place, log, take_over};
+use crate::{Error, Overrides, V2Keys, export_in_place, log, convert_from_etcd};
 
 fn fence(action: FenceAction) -> Vec<u8> {
     let (action, members) = (action.into(), vec![1]);
@@ -57,7 +57,7 @@ fn exported(commands: &[Vec<u8>], applied: usize, overrides: Overrides) -> Resul
     drop(wal);
     drop(apply(&dirs, applied));
     export_in_place(&dirs, overrides, &mut |_, _, _| {})?;
-    take_over(&dirs, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
+    convert_from_etcd(&dirs, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
     let shared = apply(&dirs, usize::MAX);
     assert_eq!(shared.cluster.get().lineage, apply::Lineage::default(), "etcd would stop at such an entry");
     Ok(shared.store.hash_kv(0).unwrap())

@@ -1,11 +1,8 @@
 //! Converts a member's data directory from etcd to Cairn and back.
 //!
-//! **Problem.** A move to another server should keep the data and leave a way back. A member of a cluster has also
-//! made promises: its vote, and the entries that it has acknowledged. A backup does not contain them, so that a
-//! restored member would have to leave its cluster and join again.
+//! **Problem.** A move to another server should keep the data and allow a rollback. A member of a cluster must also remember its vote, and the entries that it has acknowledged. A backup does not contain them, so a restored member would have to leave its cluster and join again.
 //!
-//! **Idea.** Both use the same log. So the state after one entry is converted, and the log behind that entry is kept.
-//! The normal start applies the rest.
+//! **Idea.** etcd and Cairn use the same WAL format. So the state after one entry is converted, and the log after that entry is kept. The normal start applies the rest.
 //!
 //! | | etcd | Cairn |
 //! |---|---|---|
@@ -15,12 +12,11 @@
 //!
 //! # The steps
 //!
-//! 1. Read and check everything, and check the free space ([`take_over`], [`export`]).
+//! 1. Read and check everything, and check the free space ([`convert_from_etcd`], [`export`]).
 //! 2. Build the new member beside the old one, and compare the two.
-//! 3. Exchange the two directories in one step ([`datadir::Replacement`]). The old one ends within the new one, unchanged.
+//! 3. Exchange the two directories in one step ([`datadir::Replacement`]). The old one is kept inside the new one, unchanged.
 //!
-//! A crash before the third step leaves the old member, and later the new one. [`datadir::DataDir::recover`] completes the
-//! rest at the next start.
+//! A crash before the third step leaves the old member, and a later crash the new one. [`datadir::DataDir::recover`] completes the rest at the next start.
 #![forbid(unsafe_code)]
 
 mod clean;
@@ -44,7 +40,7 @@ mod rescue;
 mod restored;
 #[cfg(test)]
 mod round_trip_tests;
-mod takeover;
+mod import;
 #[cfg(test)]
 mod test_member;
 mod v2_keys;
@@ -55,8 +51,8 @@ pub use error::Error;
 pub use etcd::{is_etcds, is_unused};
 pub use export::{Exported, Overrides, export, export_in_place};
 pub use log_id::{LogIdError, check_log_id};
-pub use lone_database::{Founder, take_over_database};
+pub use lone_database::{InitialMember, convert_lone_database};
 pub use progress::{Phase, Progress, ProgressReader};
 pub use rescue::{Rescued, other_history, rescue, rescue_advice};
 pub use restored::{RestoredMember, write_restored};
-pub use takeover::{TakenOver, V2Keys, take_over};
+pub use import::{Converted, V2Keys, convert_from_etcd};

@@ -15,8 +15,7 @@ use crate::error::Error;
 /// The size of the entries between two syncs, which bounds the memory for them.
 const BATCH: usize = 8 << 20;
 
-/// Reads the log of a member behind the entry `from`, without changing a file: a torn tail is skipped, not removed. The
-/// log is locked until the returned value is dropped.
+/// Reads the log of a member after the entry `from`, without changing a file: a torn tail is skipped, not removed. The log is locked until the returned value is dropped.
 pub(crate) fn read(member: &DataDir, from: Index) -> Result<(Wal, Recovered), WalError> {
     Wal::open(Arc::new(ReadOnlyDisk(member.disk())), member.wal(), from)
 }
@@ -28,8 +27,7 @@ pub(crate) fn ids(dir: &Path, metadata: &[u8]) -> Result<(u64, u64), Error> {
     Ok((metadata.node_id(), metadata.cluster_id()))
 }
 
-/// Writes a log that begins behind the state `meta`, with the following entries and the hard state. It fails unless
-/// a reserve stays free for the next writes of the member.
+/// Writes a log that begins after the state `meta`, with the following entries and the hard state. It fails unless a reserve of disk space stays free for the next writes of the member.
 pub(crate) fn write<'a>(
     new: &DataDir,
     metadata: &[u8],
@@ -39,7 +37,7 @@ pub(crate) fn write<'a>(
 ) -> Result<(), Error> {
     let (fs, dir) = (new.file_system(), new.wal());
     let mut wal = Wal::bootstrap(new.disk(), dir, metadata, fs.wal_options(), None, &[])?;
-    // A batch is smaller than the reserve.
+    // A batch is smaller than the reserve, so one check for each batch keeps the disk from filling up.
     let check_room = || fs.check_reserve(dir).map_err(Error::io("write", dir));
     check_room()?;
     // The commit index on disk may be older than the state.
@@ -65,7 +63,7 @@ pub(crate) fn write<'a>(
     check_room()
 }
 
-/// A disk that ignores the repairs of the log. They are not read back.
+/// A disk that discards the writes with which opening a WAL repairs it. The WAL does not read them back.
 struct ReadOnlyDisk(Arc<dyn Disk>);
 
 impl Disk for ReadOnlyDisk {

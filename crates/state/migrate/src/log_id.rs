@@ -2,7 +2,7 @@
 //!
 //! With `--wal-dir` a member's log is not in its data directory. A restore that replaces only that directory would be
 //! followed by the old log, whose entries a start would apply to the restored data. Member and cluster have the same IDs
-//! in both, and a restored database has applied no request by which [`apply::LogMatch`] could tell the logs apart. So a
+//! in both, and a restored database has applied no request by which [`apply::LogMatch`] could distinguish the logs. So a
 //! restored log has a random number in its metadata, where etcd ignores it, and the data directory records that number.
 
 use datadir::{DataDir, Fact};
@@ -10,8 +10,7 @@ use prost::Message;
 
 use crate::error::Error;
 
-/// The file has no checksum, but the number in the WAL has one. Two random numbers agree in so many of their 16 digits once in
-/// 400,000 times, so a file that does is a damaged copy.
+/// The number of equal hexadecimal digits from which the directory's number counts as a damaged copy of the WAL's. The directory's file has no checksum, but the WAL has one. Two random numbers agree in this many of their 16 digits once in 400,000 times.
 const RELATED_DIGITS: usize = 8;
 
 /// What a restore adds to the metadata of a log.
@@ -38,7 +37,7 @@ pub(crate) fn of(metadata: &[u8]) -> Option<u64> {
 pub enum LogIdError {
     /// The directory's record of the number is damaged.
     Damaged(datadir::Error),
-    /// The log is another one.
+    /// The WAL belongs to another restore, or to none.
     OtherLog(Error),
 }
 
@@ -77,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_directory_takes_its_own_log_only() {
+    fn a_restored_directory_accepts_only_its_own_wal() {
         let plain = Metadata { node_id: Some(7), cluster_id: Some(8) };
         let mut own = plain.encode_to_vec();
         let id = add(&mut own);

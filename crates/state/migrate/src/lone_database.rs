@@ -12,11 +12,11 @@ use raft::Index;
 
 use crate::error::Error;
 use crate::progress::{Phase, Progress, ProgressReader};
-use crate::takeover::TakenOver;
+use crate::import::Converted;
 use crate::{RestoredMember, etcd, write_restored};
 
 /// The only member of a new cluster.
-pub struct Founder {
+pub struct InitialMember {
     /// Its ID, name and peer URLs.
     pub member: Member,
     /// The ID of its cluster.
@@ -27,14 +27,14 @@ pub struct Founder {
 ///
 /// # Errors
 /// The database is damaged or in use. It is unchanged.
-pub fn take_over_database(
+pub fn convert_lone_database(
     dirs: &DataDir,
-    founder: &Founder,
+    initial_member: &InitialMember,
     mut progress: Progress<'_>,
-) -> Result<TakenOver, Error> {
+) -> Result<Converted, Error> {
     let database = dirs.etcd_database();
     let fs = dirs.file_system();
-    let _alone = (dirs.lock()?, etcd::lock(dirs, &database)?);
+    let _lock = (dirs.lock()?, etcd::lock(dirs, &database)?);
     let kind = fs.resolve(&database).and_then(|file| fs.kind(&file));
     if matches!(kind.map_err(Error::io("read the size of", &database))?, Kind::File(size) if digest::is_present(size))
     {
@@ -47,20 +47,20 @@ pub fn take_over_database(
 
     let staged = dirs.stage(Replacement::ToCairn)?;
     let new = staged.dir();
-    let (member_id, cluster_id) = (founder.member.id, founder.cluster_id);
+    let (member_id, cluster_id) = (initial_member.member.id, initial_member.cluster_id);
     let member = RestoredMember { id: member_id, cluster_id, parent: None, term: None };
     let mut index = Index(0);
     let shared = write_restored(new, member, backend::Options::sequential(), |backend| {
         let file = ProgressReader::open(dirs, &database, Phase::Reading, &mut progress)?;
-        let meta = apply::restore(&backend, file, slice::from_ref(&founder.member), None)?.meta;
+        let meta = apply::restore(&backend, file, slice::from_ref(&initial_member.member), None)?.meta;
         index = meta.index;
         Ok::<_, Error>((meta, Machine::open(backend, Options::default())?.1))
     })?;
     let hash = shared.store.hash_kv(0).map_err(Failure::Store)?;
     drop(shared);
     fs.check_reserve(new.wal()).map_err(Error::io("write", new.wal()))?;
-    // The start that follows tries again, and reports a failure.
-    let _ = new.link_second_name();
+    // A failure is ignored here. The start that follows retries, and reports it.
+    let _ = new.create_db_hard_link();
     let kept = staged.commit()?.member;
-    Ok(TakenOver { member_id, cluster_id, index, behind: 0, hash, kept })
+    Ok(Converted { member_id, cluster_id, index, pending_entries: 0, hash, kept })
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use datadir::DataDir;
 
 use crate::test_member::{create_member, v2_entry};
-use crate::{V2Keys, export, export_in_place, take_over};
+use crate::{V2Keys, export, export_in_place, convert_from_etcd};
 
 /// The contents of all files below a directory.
 fn tree(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -71,7 +71,7 @@ fn invalid_files_are_named_and_not_changed() {
         dirs.remove_converted().unwrap();
         damage(&dirs);
         let before = tree(dir.path());
-        let said = take_over(&dirs, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap_err().to_string();
+        let said = convert_from_etcd(&dirs, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap_err().to_string();
         assert!(words.iter().all(|word| said.contains(word)), "{what}: {said}");
         assert!(before == tree(dir.path()), "{what}: files have been touched");
     }
@@ -106,11 +106,11 @@ fn v2_keys_are_dropped_only_on_request() {
         wal.append(None, &[v2_entry(5, requests[0]), v2_entry(6, requests[1])]).unwrap();
         wal.sync().unwrap();
         drop(wal);
-        let taken = take_over(&dirs, V2Keys::Refuse, 1, &mut |_, _, _| {});
+        let taken = convert_from_etcd(&dirs, V2Keys::Refuse, 1, &mut |_, _, _| {});
         assert_eq!(dirs.contents().unwrap().data == datadir::Data::Etcd, is_refused, "{taken:?}");
         if let Err(error) = taken {
             assert!(error.to_string().contains("such as \"/a\""), "{error}");
-            take_over(&dirs, V2Keys::Drop, 1, &mut |_, _, _| {}).unwrap();
+            convert_from_etcd(&dirs, V2Keys::Drop, 1, &mut |_, _, _| {}).unwrap();
         }
     }
 }

@@ -17,23 +17,23 @@ use crate::error::Error;
 use crate::export::create;
 use crate::log;
 
-/// The state of a database.
+/// A snapshot file that was made from a database.
 #[derive(Clone, Debug)]
 pub struct Rescued {
     /// A bbolt file without a SHA-256.
     pub snapshot: PathBuf,
-    /// The revision that it reaches.
+    /// The revision of the snapshot.
     pub revision: i64,
 }
 
 /// Writes the state of a `cairn.redb` into the empty directory `scratch`. The database is only read.
 ///
 /// # Errors
-/// It is damaged, its member runs, or an intact WAL beside it or in `wal_dir` has later writes.
+/// The database is damaged, its member runs, or an intact WAL beside it or in `wal_dir` has later writes.
 pub fn rescue(database: &Path, wal_dir: Option<&Path>, scratch: &Path) -> Result<Rescued, Error> {
     let member = member_of(database).map(|member| DataDir::new(database, None).with_member(member));
-    let _alone = member.as_ref().map(DataDir::lock).transpose()?;
-    // redb writes to a file that it opens. This one may be the only copy, and on a failing disk.
+    let _lock = member.as_ref().map(DataDir::lock).transpose()?;
+    // The database is copied first, because redb writes to a file that it opens. The original may be the only copy, and on a failing disk.
     let copy = scratch.join("cairn.redb");
     let mut original = File::open(database).map_err(Error::io("open", database))?;
     let length = original.metadata().map_err(Error::io("read the size of", database))?.len();
@@ -65,7 +65,7 @@ pub fn rescue(database: &Path, wal_dir: Option<&Path>, scratch: &Path) -> Result
     Ok(Rescued { snapshot, revision })
 }
 
-/// Returns the index and the revision of the state.
+/// Writes the state of `database` to the file `snapshot`. Returns the index and the revision of that state.
 fn write_snapshot(database: &Path, snapshot: &Path) -> Result<(Index, i64), Error> {
     let backend = Backend::open(Storage::File(database.to_owned()), backend::Options::sequential())?;
     let state = apply::snapshot::take(&backend)?;
@@ -76,7 +76,7 @@ fn write_snapshot(database: &Path, snapshot: &Path) -> Result<(Index, i64), Erro
     Ok((state.meta().index, state.revision()?))
 }
 
-/// The last sentence of an error about the WAL of this member, which is Cairn's or etcd's.
+/// The advice to append to an error about this member's WAL: how to recover the database alone. The member may be Cairn's or etcd's.
 pub fn rescue_advice(dirs: &DataDir) -> String {
     let command = match dirs.contents().is_ok_and(|found| found.data == datadir::Data::Etcd) {
         true => {
@@ -86,7 +86,7 @@ pub fn rescue_advice(dirs: &DataDir) -> String {
                 tty::shell::path(&database)
             )
         }
-        false if !dirs.has_database() && dirs.has_second_name() => {
+        false if !dirs.has_database() && dirs.has_db_hard_link() => {
             format!("cairn snapshot restore {}", tty::shell::path(&dirs.etcd_database()))
         }
         false => format!("cairn snapshot restore {}", tty::shell::path(&dirs.database())),

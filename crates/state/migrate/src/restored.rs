@@ -14,21 +14,20 @@ use crate::log_id;
 /// A member of a restored cluster.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RestoredMember {
-    /// Its ID.
+    /// The member's ID.
     pub id: u64,
     /// The ID of its cluster.
     pub cluster_id: u64,
-    /// The point in scheduled backups that it is restored from.
+    /// The point in the scheduled backups from which the member is restored, if any.
     pub parent: Option<Parent>,
-    /// Its first Raft term, if that must be above the restored entry's.
+    /// The member's first Raft term, if it must be above the term of the restored entries.
     pub term: Option<Term>,
 }
 
 /// Writes a restored member into the empty directory `new`, and returns its state. `load` fills the new database, and
 /// opens it as a start would.
 ///
-/// The log says that the database has everything up to the entries of the founding members. A member that is added later
-/// is sent the state.
+/// The new WAL records that the database has everything up to the entries of the initial members. So a member that is added later is sent a snapshot.
 ///
 /// # Errors
 /// `load` or the disk has failed.
@@ -58,8 +57,7 @@ pub fn write_restored<E: From<Error>>(
     Ok(shared)
 }
 
-/// The origin of the member `id`, whose state was just restored. Members with the same IDs accept each other's entries
-/// whatever their data, unless they compare this.
+/// The origin of the member `id`, whose state was just restored: a digest of that state. Members with the same IDs would accept each other's entries whatever their data, unless they compare their origins.
 pub(crate) fn origin_of(shared: &Shared, id: u64) -> Result<Origin, Error> {
     Ok(Origin {
         state: Some(backup::state_digest(shared).map_err(Failure::Store)?),

@@ -10,7 +10,7 @@ use raft::Index;
 use crate::digest::Digest;
 use crate::etcd::EtcdMember;
 use crate::test_member::create_member;
-use crate::{V2Keys, export, export_in_place, log, take_over};
+use crate::{V2Keys, export, export_in_place, log, convert_from_etcd};
 
 /// The contents of a member, and the number of entries behind them in its log.
 fn held(dir: &DataDir) -> (Digest, usize) {
@@ -38,7 +38,7 @@ fn a_member_keeps_its_data_and_its_log_wherever_that_is() {
             || format!("{:?}", export_in_place(&dir, Default::default(), &mut |_, _, _| {}).unwrap());
         assert_eq!(convert(), convert(), "a repeated call returns the same result");
         assert!(is_etcd(&dir) && held(&dir) == before);
-        take_over(&dir, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
+        convert_from_etcd(&dir, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
         assert!(!is_etcd(&dir) && held(&dir) == before);
         assert_eq!(fs::read_dir(dir.root()).unwrap().count(), 1);
     }
@@ -56,7 +56,7 @@ fn only_a_restored_directory_gets_an_origin_and_it_is_that_of_cairns_restore() {
                 .unwrap()
         };
         export_in_place(&dir, Default::default(), &mut |_, _, _| {}).unwrap();
-        take_over(&dir, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
+        convert_from_etcd(&dir, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
         assert_eq!(dir.state().unwrap().identity.origin.state, is_restored.then_some(digest));
     }
 }
@@ -75,7 +75,7 @@ fn without_a_snapshot_file_the_members_come_from_etcds_database() {
     export_in_place(&dir, Default::default(), &mut |_, _, _| {}).unwrap();
     let mut files = fs::read_dir(dir.member().join("snap")).unwrap().map(|entry| entry.unwrap().path());
     fs::remove_file(files.find(|path| path.extension() == Some("snap".as_ref())).unwrap()).unwrap();
-    take_over(&dir, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
+    convert_from_etcd(&dir, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
     assert_eq!((members(), held(&dir)), before);
 }
 

@@ -33,7 +33,7 @@ pub(crate) fn create_member_with(dirs: &DataDir, entries: u64) {
         writer.put(b"key", &row_key(revision, 0), &record.encode_to_vec()).unwrap();
     }
     let database = writer.finish().unwrap();
-    let founder = apply::Member {
+    let initial_member = apply::Member {
         id: 1,
         name: "a".to_owned(),
         peer_urls: vec!["http://127.0.0.1:1".to_owned()],
@@ -42,7 +42,7 @@ pub(crate) fn create_member_with(dirs: &DataDir, entries: u64) {
     dirs.create().unwrap();
     let store = Storage::File(dirs.database());
     let backend = Backend::open(store, backend::Options::default()).unwrap();
-    let meta = apply::restore(&backend, database, &[founder], None).unwrap().meta;
+    let meta = apply::restore(&backend, database, &[initial_member], None).unwrap().meta;
     let entry = |more| Entry {
         term: meta.term,
         index: Index(meta.index.0 + more),

@@ -1,7 +1,6 @@
-//! Finds the keys of the v2 API in a member of etcd up to 3.5. Cairn cannot serve them.
+//! Finds the keys of the v2 API in an etcd member up to 3.5. Cairn cannot serve them.
 //!
-//! They are not in the database, but in the last v2 snapshot and the entries behind it. Values and times are not followed, so a key
-//! that has expired or was deleted under a condition still counts. No key that exists is missed.
+//! These keys are not in the database, but in the last v2 snapshot and the entries after it. Values and TTLs are not tracked, so a key that has expired or was deleted under a condition still counts. No key that exists is missed.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +19,7 @@ impl KeySet {
     /// The keys in the JSON of a v2 snapshot, which is valid.
     pub(crate) fn of_snapshot(json: &[u8]) -> KeySet {
         let Ok(store) = serde_json::from_slice::<Value>(json) else {
-            // Only directories of clients can exceed the parser's depth.
+            // The JSON is valid, so the parser's depth limit was exceeded, which only directories of clients can cause.
             return KeySet(BTreeSet::from(["/".to_owned()]));
         };
         let mut keys = BTreeSet::new();
@@ -56,7 +55,7 @@ impl KeySet {
             "DELETE" if !is_conditional => {
                 self.0.remove(key);
                 if request.recursive() {
-                    // '0' follows '/'.
+                    // '0' follows '/' in ASCII, so this range has all keys below the directory.
                     let below = self.0.range(format!("{key}/")..format!("{key}0"));
                     for key in below.cloned().collect::<Vec<_>>() {
                         self.0.remove(&key);

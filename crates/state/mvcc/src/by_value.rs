@@ -1,8 +1,6 @@
 //! Sorts records by their values, with memory that does not depend on the size of the values.
 //!
-//! A pass reads the values of a group of records, and keeps a short [`Rank`] of each: where it first differs from one of
-//! them, the pivot, and its next bytes. Records of equal rank form the groups of later passes. Values that equal the pivot
-//! or share a long prefix with it need no further pass for that.
+//! Each pass reads the values of a group of records, and picks one value as the pivot. Of every value it keeps only a short [`Rank`]: the position at which the value first differs from the pivot, and the bytes that follow. Records of equal rank form a group for a later pass. So a long prefix that values share with the pivot is skipped in a single pass.
 
 use std::cmp::Ordering;
 
@@ -18,15 +16,15 @@ use crate::record::{self, Header, Record};
 use crate::select::{Pick, Stored};
 
 /// The bytes of a value that a rank holds.
-const BYTES: usize = 23;
+const RANK_BYTES: usize = 23;
 
-/// The place of a value relative to a pivot. Different ranks are in the order of their values.
+/// The sort key of a value relative to a pivot. If two ranks differ, they compare as their values do.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
-    /// Negative below the pivot, 0 for its equals. The longer the common prefix, the closer to 0.
+    /// Negative if the value is less than the pivot, 0 if equal, and positive if greater. The longer the prefix that the value shares with the pivot, the closer to 0.
     distance: i64,
     /// The bytes after the common prefix, padded with zeros, and their number.
-    next: [u8; BYTES],
+    next: [u8; RANK_BYTES],
     length: u8,
 }
 
@@ -34,15 +32,15 @@ impl Rank {
     fn of(value: &[u8], pivot: &[u8]) -> Rank {
         let common = common_length(value, pivot);
         let side = value.get(common).cmp(&pivot.get(common));
-        let rest = &value[common..value.len().min(common + BYTES)];
-        let mut next = [0; BYTES];
+        let rest = &value[common..value.len().min(common + RANK_BYTES)];
+        let mut next = [0; RANK_BYTES];
         next[..rest.len()].copy_from_slice(rest);
         Rank { distance: side as i64 * (i64::MAX - common as i64), next, length: rest.len() as u8 }
     }
 
     /// Whether values of this rank may differ from each other.
     fn is_ambiguous(&self) -> bool {
-        usize::from(self.length) == BYTES
+        usize::from(self.length) == RANK_BYTES
     }
 }
 
@@ -51,8 +49,7 @@ fn value(record: &[u8]) -> &[u8] {
 }
 
 impl Fetch<'_> {
-    /// Sorts records by their values and applies the limit. Returns whether that left any out. Equal values keep their
-    /// order.
+    /// Sorts records by their values and applies the query's limit. Returns the records, and whether the limit dropped any. Records with equal values keep their order.
     pub(crate) fn sort_by_value(
         &self,
         query: &RangeQuery,
@@ -71,14 +68,14 @@ impl Fetch<'_> {
             self.visit_stored(&members, |at, record| items[at].0 = Rank::of(value(record), pivot))?;
             items.sort_by(|a, b| order(&a.0, &b.0));
             for equal in items.chunk_by(|a, b| a.0 == b.0) {
-                if equal.len() > 1 && equal[0].0.is_ambiguous() && start < query.most() {
+                if equal.len() > 1 && equal[0].0.is_ambiguous() && start < query.max_records() {
                     groups.push(start..start + equal.len());
                 }
                 start += equal.len();
             }
         }
-        let more = items.len() > query.most();
-        let sorted: Vec<Stored> = items.iter().take(query.most()).map(|item| item.1).collect();
+        let more = items.len() > query.max_records();
+        let sorted: Vec<Stored> = items.iter().take(query.max_records()).map(|item| item.1).collect();
         drop(items);
         if !query.keys_only {
             return Ok((Pick::Stored(sorted.into()), more));

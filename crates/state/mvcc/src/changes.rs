@@ -10,7 +10,7 @@ use crate::store::Store;
 /// A put or a deletion of one key.
 #[derive(Clone, Copy, Debug)]
 pub struct Change<'a> {
-    /// The revision that made it.
+    /// The main revision of the change.
     pub revision: i64,
     /// The key.
     pub key: &'a [u8],
@@ -20,7 +20,7 @@ pub struct Change<'a> {
     pub version: i64,
     /// The key's lease; 0 for none, and for a deletion.
     pub lease: i64,
-    /// The bytes of its record.
+    /// The length of the stored record, in bytes.
     pub length: usize,
 }
 
@@ -34,7 +34,7 @@ impl Store {
         revisions: RangeInclusive<i64>,
         visit: &mut dyn FnMut(Change<'_>),
     ) -> Result<(), ReadError> {
-        // Under one lock, so that a later compaction removes nothing from the view.
+        // The revisions and the view are read under one lock, so that a later compaction removes nothing from the view.
         let (current, compact_revision, view) = {
             let state = self.shared.state.read();
             (state.current, state.compact, self.shared.backend.view()?)

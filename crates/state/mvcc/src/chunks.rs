@@ -1,4 +1,4 @@
-//! Buffers that the records of one answer share.
+//! Large buffers (chunks) that the records of one response share.
 
 use bytes::{Bytes, BytesMut};
 
@@ -6,7 +6,7 @@ use crate::record::{self, Header};
 
 /// Copies records into shared buffers, which saves an allocation for each.
 ///
-/// A record keeps its whole chunk alive, so chunks begin small and grow with the answer.
+/// A record keeps its whole chunk alive, so chunks begin small and grow with the response.
 #[derive(Default)]
 pub(crate) struct Chunks {
     open: BytesMut,

@@ -1,4 +1,6 @@
-//! Compaction: at once for readers, in bounded steps for memory and disk.
+//! Compaction. Old revisions become unreadable at once, and the *physical compaction* then removes them from the index and the disk in bounded steps.
+//!
+//! A row is *dead* if no read at or after the compacted revision can see it. The physical compaction handles the dead rows in *windows* of bounded size, oldest first. Two *markers* in the table `meta` store the scheduled and the finished revision, so that the work resumes after a restart.
 
 use std::fmt;
 
@@ -58,8 +60,7 @@ pub struct Progress {
 pub enum ProgressState {
     /// Everything that was scheduled is compacted.
     Done,
-    /// Call again. If the step removed no rows, the batch that scheduled the compaction may not be sealed
-    /// yet.
+    /// More steps are needed. If this step removed no rows, the backend may not yet have sealed (closed for flushing) the write batch that scheduled the compaction.
     More,
 }
 
@@ -67,42 +68,41 @@ pub enum ProgressState {
 pub(crate) struct Sweep {
     /// The last revision up to which all rows were removed; -1 for none.
     finished: i64,
-    running: Option<Running>,
-    /// Whether a compaction above `finished` began before a restart. Rows that its hash covers may be gone.
+    running: Option<RunningCompaction>,
+    /// Whether a compaction above `finished` began before a restart. If so, some rows may be gone, and the hash of that compaction can no longer be computed.
     interrupted: bool,
 }
 
-/// A compaction that removes rows in the order of their revisions, which is that of the pages on disk: so whole
-/// pages go at once. In the order of keys every few rows would have their page written anew.
-struct Running {
+/// A physical compaction in progress. It removes rows in revision order, which is their order on disk, so whole pages are freed at once. Removal in key order would rewrite a page for every few rows.
+struct RunningCompaction {
     target: i64,
     window: Window,
     phase: Phase,
 }
 
-/// What is done for one window after the other. The first two phases hold the next key of the index.
+/// The phases that each window goes through, in order. The first two phases walk the index, and hold the key at which the walk continues.
 enum Phase {
     Find(Vec<u8>),
     RemoveFromIndex(Vec<u8>),
     RemoveRows,
 }
 
-/// The oldest dead rows, as many as memory allows.
+/// The oldest dead rows that are not removed yet: at most twice [`WINDOW`] of them.
 struct Window {
     rows: Vec<Revision>,
-    /// No dead row before this revision is missing.
+    /// The exclusive end of the window: `rows` has every dead row before this revision.
     before: Revision,
-    /// Rows that are removed already.
+    /// How many of `rows` are removed already.
     removed: usize,
 }
 
-/// Maximum number of rows in a window: 16 MiB, and twice as much while they are found.
+/// The number of rows that a window keeps when it overflows. They occupy 16 MiB, and up to twice as many are collected before the window is truncated.
 const WINDOW: usize = 1 << 20;
 
 /// Maximum number of index leaves visited in one step: some hundred thousand keys.
 const LEAVES_PER_STEP: usize = 16_384;
 
-/// About the size of a leaf.
+/// The approximate size of an index leaf. Each visited leaf counts as this much work for the pacing of background jobs.
 const LEAF_BYTES: usize = 2 << 10;
 
 impl Sweep {
@@ -115,16 +115,14 @@ impl Sweep {
         Sweep { interrupted: scheduled > finished, ..Sweep::new(finished) }
     }
 
-    /// The last finished compaction, if `target` is the next one and none of its rows are removed yet.
+    /// Returns the revision of the last finished compaction, if the compaction to `target` is still pending and has removed no row yet.
     pub(crate) fn before(&self, target: i64) -> Option<i64> {
         (self.running.is_none() && !self.interrupted && target > self.finished).then_some(self.finished)
     }
 }
 
 impl Writer {
-    /// Makes every revision below `revision` unreadable at once. [`Store::compact_step`] removes the rows
-    /// later, after the returned change was sealed with its batch: a crash that loses the command must not
-    /// lose rows.
+    /// Makes every revision below `revision` unreadable at once. [`Store::compact_step`] removes the rows later, once the caller has written the returned marker and the backend has sealed its batch. Otherwise a crash could lose the marker but keep the removals.
     ///
     /// # Errors
     /// When `revision` is not above the last compacted one, or is above the current one.
@@ -136,7 +134,7 @@ impl Writer {
         if revision > state.current {
             return Err(CompactError::Future { current_revision: state.current });
         }
-        state.retired.retire(&self.shared.backend);
+        state.retained_view.retain_view(&self.shared.backend);
         state.compact = revision;
         Ok(marker(SCHEDULED, revision))
     }
@@ -161,7 +159,7 @@ impl Store {
             if sealed.is_none_or(|sealed| sealed < target) {
                 return Ok(Progress { state: ProgressState::More, rows: 0 });
             }
-            sweep.running = Some(Running::new(target));
+            sweep.running = Some(RunningCompaction::new(target));
         }
         let running = sweep.running.as_mut().expect("set above");
         running.visit_index(shared);
@@ -190,12 +188,12 @@ impl Store {
     }
 }
 
-impl Running {
-    fn new(target: i64) -> Running {
-        Running { target, window: Window::new(), phase: Phase::Find(Vec::new()) }
+impl RunningCompaction {
+    fn new(target: i64) -> RunningCompaction {
+        RunningCompaction { target, window: Window::new(), phase: Phase::Find(Vec::new()) }
     }
 
-    /// Finds the rows of the window and removes them from the index, as far as a bounded number of leaves allows.
+    /// Advances the two phases that walk the index, finding the window's rows and then removing their versions, by at most [`LEAVES_PER_STEP`] leaves.
     fn visit_index(&mut self, shared: &Shared) {
         for _ in 0..LEAVES_PER_STEP {
             backend::pace::worked(LEAF_BYTES);
@@ -232,11 +230,11 @@ impl Running {
         rows.map(|revision| revision.to_row_key()).collect()
     }
 
-    /// Counts removed rows, and begins another window after the last one.
+    /// Records that `removed` more rows are gone. If that completes the window and dead rows remain, begins the next window.
     fn advance(&mut self, removed: usize) {
         self.window.removed += removed;
         if self.is_finished() && !self.window.is_last() {
-            *self = Running::new(self.target);
+            *self = RunningCompaction::new(self.target);
         }
     }
 
@@ -261,7 +259,7 @@ fn remove_from_index(shared: &Shared, from: &[u8], target: i64, before: Revision
         removed.push(versions);
         left
     });
-    // What was removed is freed after that, since it may be large.
+    // The lock is released before `removed` is dropped, since freeing many versions is slow.
     RwLockWriteGuard::unlock_fair(state);
     next
 }
@@ -271,7 +269,7 @@ impl Window {
         Window { rows: Vec::new(), before: Revision::MAX, removed: 0 }
     }
 
-    /// Adds dead rows, in ascending order. If there are too many, the youngest are left to the next window.
+    /// Adds dead rows, in ascending order. If there are too many, the newest are left to the next window.
     fn add(&mut self, dead: impl Iterator<Item = Revision>) {
         for revision in dead {
             if revision >= self.before {
@@ -285,7 +283,7 @@ impl Window {
         }
     }
 
-    /// Orders the rows after the last was added. A leaf that was split meanwhile may have been visited twice.
+    /// Sorts the rows once all are found, and removes duplicates: a leaf that was split during the walk may have been visited twice.
     fn close(&mut self) {
         self.rows.sort_unstable();
         self.rows.dedup();
@@ -295,7 +293,7 @@ impl Window {
         self.removed == self.rows.len()
     }
 
-    /// Whether no dead rows are left behind it.
+    /// Whether this window has all remaining dead rows.
     fn is_last(&self) -> bool {
         self.before == Revision::MAX
     }
@@ -306,14 +304,12 @@ fn marker(name: &'static [u8], revision: i64) -> TableOp {
     TableOp::put(Table::Meta, Bytes::from_static(name), Bytes::copy_from_slice(&value))
 }
 
-/// The table change that makes everything up to `revision` compacted when the store is opened next. The
-/// revision need not exist: later ones then follow it.
+/// Returns the marker that makes a store compacted up to `revision` when it is next opened. If `revision` is above the newest row, it also becomes the current revision.
 pub fn compacted_to(revision: i64) -> TableOp {
     marker(SCHEDULED, revision)
 }
 
-/// The compacted revision by the markers in the table `meta`, whose entries `get` reads; -1 if there are
-/// none.
+/// Reads the compacted revision from the markers; -1 if there are none. `get` looks up a key in the table `meta`.
 ///
 /// # Errors
 /// When the store fails or a marker is damaged.
@@ -324,7 +320,7 @@ pub fn compact_revision(
     Ok(scheduled.max(read_marker(&get, FINISHED)?).unwrap_or(-1))
 }
 
-/// The revision of a marker in the table `meta`, whose entries `get` reads.
+/// Reads the revision in the marker `name`. `get` looks up a key in the table `meta`.
 pub(crate) fn read_marker(
     get: impl Fn(&[u8]) -> Result<Option<Bytes>, backend::Error>,
     name: &[u8],

@@ -7,13 +7,13 @@ use crate::query::RangeQuery;
 use crate::select::{Source, Stored};
 use crate::store::Store;
 
-/// The keys that a walk may visit for each one that exists: a leaf of deleted keys is skipped unless one of them exists.
-const LEAF: usize = 64;
+/// The most keys that a walk may visit per live key. A walk skips leaves that have only deleted keys, so in the worst case it visits a full leaf for each live key.
+const KEYS_PER_LEAF: usize = 64;
 
-/// The bytes that a key occupies while it is sorted, or in a list without values. The length of keys is not known.
+/// The assumed size of a key that is being sorted or listed without its value, in bytes. The index's sums do not include the lengths of keys.
 const KEY_BYTES: usize = 160;
 
-/// What a query needs at most, if the range does not change before it runs.
+/// An upper estimate of the resources that a query needs, if the range does not change before the query runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cost {
     /// The keys that are visited in the index.
@@ -66,15 +66,15 @@ impl Store {
         };
         let (live, versions) = (sizes.keys as usize, sizes.versions as usize);
         let record = (sizes.version_bytes / sizes.versions.max(1)) as usize;
-        // A count in the past visits every node that has changed since, which may be all.
+        // A count at a past revision visits every node that has changed since then, in the worst case all nodes.
         let counted = if is_past { versions } else { 0 };
         if query.count_only {
             return Cost { keys: counted, ..Cost::default() };
         }
         let existing = matching.unwrap_or(if is_past { versions } else { live });
         let wanted = query.keys_to_visit().min(existing);
-        let walked = wanted.saturating_mul(LEAF).min(wanted + versions - live);
-        let listed = query.most().min(existing);
+        let walked = wanted.saturating_mul(KEYS_PER_LEAF).min(wanted + versions - live);
+        let listed = query.max_records().min(existing);
         let sorted = listed.saturating_mul(2).min(existing);
         let (read, memory) = if query.target() == SortTarget::Value {
             // Reading a KiB takes about as long as visiting ten keys.

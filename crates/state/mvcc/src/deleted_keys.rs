@@ -1,8 +1,6 @@
 //! The keys of a long deletion, in blocks that need not stay in memory.
 //!
-//! The index still has every deleted key. So a transaction keeps only its first blocks, and of the others their first key: they
-//! are read from a snapshot of the index when they are needed. A block is dropped only after such a read has returned the same
-//! bytes. What is left is four bytes for each key, however long it is.
+//! After a deletion, the index still has every deleted key. So a transaction keeps only its first blocks of keys in memory. Of each later block it keeps the first key, and reads the block again from a snapshot of the index on demand. A block is dropped only after a trial read has returned the same bytes. A dropped block still costs four bytes per key, whatever the length of the keys.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -19,33 +17,31 @@ use crate::index::{Direction, Index};
 use crate::record::{self, Header};
 use crate::revision::Revision;
 
-/// A block ends with the record that makes it this long.
+/// A block is closed as soon as its records reach this many bytes.
 const BLOCK_BYTES: usize = 4 << 10;
 
-/// The blocks that stay after they were read: one for each of so many readers.
+/// How many blocks are cached after they were read from the index. This many readers can each be at a different block.
 const CACHED_BLOCKS: usize = 32;
 
-/// A snapshot of the index from before, during or after the commit of one transaction. All have the same keys at the revision
-/// before it.
-pub(crate) struct Origin {
+/// The source from which dropped blocks are read again: a snapshot of the index from before, during or after the commit of the deleting transaction. Any of these snapshots shows the same keys at the revision before the transaction.
+pub(crate) struct IndexSource {
     revision: i64,
     /// The snapshot, and whether it has all changes of the transaction.
     index: Mutex<(Index, bool)>,
 }
 
-impl Origin {
-    /// For the transaction that will have this revision.
-    pub(crate) fn new(revision: i64, index: Index) -> Origin {
-        Origin { revision, index: Mutex::new((index, false)) }
+impl IndexSource {
+    /// Creates the source for the transaction that will commit as `revision`.
+    pub(crate) fn new(revision: i64, index: Index) -> IndexSource {
+        IndexSource { revision, index: Mutex::new((index, false)) }
     }
 
-    /// Replaces the snapshot, which frees the nodes that the commit has replaced since.
+    /// Replaces the snapshot with a newer one, which frees the nodes that only the old snapshot kept alive.
     pub(crate) fn advance(&self, index: &Index, is_committed: bool) {
         *self.index.lock() = (index.clone(), is_committed);
     }
 
-    /// The records of the keys from `first` on that existed before the transaction, and had `lease` if there is one, up to
-    /// `length` bytes.
+    /// Encodes tombstone records for the keys from `first` on that existed before the transaction, until `length` bytes are reached. With a `lease`, only the keys of that lease are included.
     fn read(&self, first: &Bytes, lease: Option<i64>, length: usize) -> Vec<u8> {
         let (mut records, before) = (Vec::with_capacity(length), self.revision - 1);
         let visit = |key: &[u8], history: &KeyHistory| {
@@ -72,22 +68,22 @@ struct Block {
 
 enum Records {
     Kept(Bytes),
-    InIndex { origin: Arc<Origin>, lease: Option<i64> },
+    InIndex { index_source: Arc<IndexSource>, lease: Option<i64> },
 }
 
 /// Ascending keys that were deleted at consecutive sub revisions, as the records of their tombstones.
 #[derive(Default)]
 pub(crate) struct DeletedKeys {
     pub(crate) first: Revision,
-    /// Where each record would end if all were in one buffer.
+    /// The end offset of each record, as if all records were in one buffer.
     ends: Vec<u32>,
     blocks: Vec<Block>,
-    /// The records behind the last block, and the last key.
+    /// The records that are not in a block yet. `last_key` is the key that was pushed last.
     open: Vec<u8>,
     last_key: Vec<u8>,
-    /// The bytes of the blocks that are kept.
+    /// The total length of the blocks that are in memory.
     kept: usize,
-    /// Blocks that were read from the index, by their number; the newest first.
+    /// Blocks that were read from the index, each with its position in `blocks`, the most recent first.
     cache: Mutex<VecDeque<(usize, Bytes)>>,
 }
 
@@ -98,10 +94,10 @@ impl fmt::Debug for DeletedKeys {
 }
 
 impl DeletedKeys {
-    /// Whether this deletion may be the next one.
+    /// Whether the deletion of `key` at revision `at` can be appended: it must have the next sub revision and a greater key.
     pub(crate) fn is_continued_by(&self, key: &[u8], at: Revision) -> bool {
         let (main, sub) = self.revision(self.count());
-        // Offsets have 32 bits.
+        // The size is capped because the offsets in `ends` have 32 bits.
         at == Revision::new(main, sub) && *self.last_key < *key && self.bytes_before(self.count()) < 1 << 30
     }
 
@@ -118,7 +114,7 @@ impl DeletedKeys {
         is_complete
     }
 
-    /// Makes the keys that were pushed readable.
+    /// Moves the pending records into a new block, which makes them readable.
     pub(crate) fn close_block(&mut self) {
         let positions = self.blocks.last().map_or(0, |last| last.positions.end)..self.count();
         if positions.is_empty() {
@@ -136,15 +132,15 @@ impl DeletedKeys {
         self.kept
     }
 
-    /// Frees the last block, if it has exactly the keys that `origin` has there: all of them, or those of `lease`.
-    pub(crate) fn drop_last_block(&mut self, origin: &Arc<Origin>, lease: Option<i64>) {
+    /// Frees the records of the last block, if reading them from `index_source` yields the same bytes. With a `lease`, that read includes only the keys of the lease.
+    pub(crate) fn drop_last_block(&mut self, index_source: &Arc<IndexSource>, lease: Option<i64>) {
         let Some(Block { first_key, records, .. }) = self.blocks.last_mut() else { return };
         if let Records::Kept(kept) = records
-            && origin.read(first_key, lease, kept.len()) == **kept
+            && index_source.read(first_key, lease, kept.len()) == **kept
         {
             self.kept -= kept.len();
             *first_key = Bytes::copy_from_slice(first_key);
-            *records = Records::InIndex { origin: Arc::clone(origin), lease };
+            *records = Records::InIndex { index_source: Arc::clone(index_source), lease };
         }
     }
 
@@ -172,7 +168,7 @@ impl DeletedKeys {
         low
     }
 
-    /// The records of the block that has a position, and the place of its record among them.
+    /// Returns the records of the block that contains position `at`, and the byte range of that position's record in them.
     fn locate(&self, at: usize) -> (Bytes, Range<usize>) {
         let number = self.blocks.partition_point(|block| block.positions.end <= at);
         (self.block(number), self.place_in(number, at))
@@ -185,15 +181,15 @@ impl DeletedKeys {
 
     fn block(&self, number: usize) -> Bytes {
         let Block { positions, first_key, records } = &self.blocks[number];
-        let (origin, lease) = match records {
+        let (index_source, lease) = match records {
             Records::Kept(records) => return records.clone(),
-            Records::InIndex { origin, lease } => (origin, *lease),
+            Records::InIndex { index_source, lease } => (index_source, *lease),
         };
         if let Some((_, records)) = self.cache.lock().iter().find(|(cached, _)| *cached == number) {
             return records.clone();
         }
         let length = self.bytes_before(positions.end) - self.bytes_before(positions.start);
-        let records = Bytes::from(origin.read(first_key, lease, length));
+        let records = Bytes::from(index_source.read(first_key, lease, length));
         assert_eq!(records.len(), length, "the index has the deleted keys at {positions:?} of {self:?}");
         let mut cache = self.cache.lock();
         cache.truncate(CACHED_BLOCKS - 1);

@@ -1,7 +1,6 @@
-//! Long deletions, packed.
+//! A compact representation of long runs of deletions, which are called *packed* deletions.
 //!
-//! One short entry can delete a million keys. An [`Event`] and a buffered row for each would occupy several times as much
-//! as the index. [`Deletions`] refers to the keys ([`DeletedKeys`]), once, for the transaction, the write buffer and all watchers.
+//! One short Raft entry can delete a million keys. An [`Event`] and a buffered row for each key would occupy several times as much memory as the index. Instead, the keys are stored once ([`DeletedKeys`]), and the transaction, the backend's write buffer and all watchers share them through [`Deletions`].
 
 use std::ops::{Bound, Range};
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use crate::history::Version;
 use crate::record::{self, Header};
 use crate::revision::Revision;
 
-/// Fewer deletions in a row are listed as single events.
+/// The fewest consecutive deletions that are packed. A shorter run becomes single events.
 pub(crate) const MIN_PACKED: usize = 1_024;
 
 /// Deletions of ascending keys at consecutive sub revisions of one transaction. Clones and slices share the keys.
@@ -102,8 +101,7 @@ impl Deletions {
 pub(crate) struct Packer(DeletedKeys);
 
 impl Packer {
-    /// Adds a deletion. The earlier ones go to `events` if it does not continue them. Returns the keys so far if it completes a
-    /// block of them.
+    /// Adds a deletion. If it does not continue the collected run, that run is first appended to `events`. If the key completes a block, returns the collected keys, so that the caller can free the block.
     pub(crate) fn push(&mut self, key: &[u8], at: Revision, events: &mut Events) -> Option<&mut DeletedKeys> {
         if !self.0.is_continued_by(key, at) {
             self.finish(events);

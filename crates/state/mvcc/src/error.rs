@@ -22,7 +22,7 @@ pub enum ReadError {
 }
 
 impl ReadError {
-    /// Whether the read has failed only because it was not to [wait for the disk](crate::without_waiting).
+    /// Whether the read failed only because its data was not cached, and the caller had [forbidden waiting for the disk](crate::without_waiting).
     pub fn is_uncached(&self) -> bool {
         matches!(self, ReadError::Storage(backend::Error::Uncached))
     }
@@ -50,7 +50,7 @@ impl From<backend::Error> for ReadError {
     }
 }
 
-/// The index holds this revision and the backend does not.
+/// The error for a revision that is in the index, but has no row in the backend.
 pub(crate) fn missing_row(at: Revision) -> ReadError {
     ReadError::Storage(backend::Error::Corrupt(format!(
         "the record of revision {at} is missing from the database"

@@ -67,7 +67,7 @@ impl Event {
         }
     }
 
-    /// The stored row. That of a tombstone holds only the key, since the row's own key is the revision.
+    /// The row to store. A tombstone's row holds only the user's key, since the row is stored under its revision.
     pub(crate) fn row(&self) -> backend::Row {
         let record = if self.tombstone {
             self.record.slice(..record::key_field_len(self.key.len()))

@@ -1,4 +1,6 @@
 //! A sequence of events in which long deletions stay packed.
+//!
+//! A long run of deletions is *packed*: one [`Deletions`] value represents all of it. All other events are *listed*, each as an [`Event`].
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -14,11 +16,11 @@ use crate::revision::Revision;
 #[derive(Clone, Debug, Default)]
 pub struct Events {
     listed: Vec<Event>,
-    /// Long deletions, each with the number of `listed` events before it. There are few, if any.
+    /// The packed deletions, each with the number of `listed` events before it. Usually there are none or few.
     packed: Vec<(usize, Deletions)>,
 }
 
-/// Some events of one revision.
+/// A part of a sequence of events, within one revision.
 #[derive(Clone, Debug)]
 pub enum Span<'a> {
     /// A single event.
@@ -27,7 +29,7 @@ pub enum Span<'a> {
     Packed(Deletions),
 }
 
-enum Place<'a> {
+enum Location<'a> {
     Listed(&'a Event),
     Packed(&'a Deletions, usize),
 }
@@ -60,33 +62,33 @@ impl Events {
 
     /// The event at a position.
     pub fn get(&self, at: usize) -> Cow<'_, Event> {
-        match self.place(at) {
-            Place::Listed(event) => Cow::Borrowed(event),
-            Place::Packed(deletions, at) => Cow::Owned(deletions.event(at)),
+        match self.locate(at) {
+            Location::Listed(event) => Cow::Borrowed(event),
+            Location::Packed(deletions, at) => Cow::Owned(deletions.event(at)),
         }
     }
 
     /// The key of the event at a position.
     pub fn key(&self, at: usize) -> Cow<'_, Bytes> {
-        match self.place(at) {
-            Place::Listed(event) => Cow::Borrowed(&event.key),
-            Place::Packed(deletions, at) => Cow::Owned(deletions.key(at)),
+        match self.locate(at) {
+            Location::Listed(event) => Cow::Borrowed(&event.key),
+            Location::Packed(deletions, at) => Cow::Owned(deletions.key(at)),
         }
     }
 
     /// The revision of the event at a position.
     pub fn revision(&self, at: usize) -> Revision {
-        match self.place(at) {
-            Place::Listed(event) => event.revision,
-            Place::Packed(deletions, at) => deletions.revision(at),
+        match self.locate(at) {
+            Location::Listed(event) => event.revision,
+            Location::Packed(deletions, at) => deletions.revision(at),
         }
     }
 
     /// Whether the event at a position is a deletion, and the length of its record.
-    pub fn shape(&self, at: usize) -> (bool, usize) {
-        match self.place(at) {
-            Place::Listed(event) => (event.tombstone, event.record.len()),
-            Place::Packed(deletions, at) => (true, deletions.record_len(at)),
+    pub fn kind_and_length(&self, at: usize) -> (bool, usize) {
+        match self.locate(at) {
+            Location::Listed(event) => (event.tombstone, event.record.len()),
+            Location::Packed(deletions, at) => (true, deletions.record_len(at)),
         }
     }
 
@@ -105,9 +107,9 @@ impl Events {
     /// The events at these positions, in order, without unpacking any.
     pub fn spans(&self, mut positions: Range<usize>) -> impl Iterator<Item = Span<'_>> {
         std::iter::from_fn(move || {
-            Some(match self.place(positions.next()?) {
-                Place::Listed(event) => Span::One(event),
-                Place::Packed(deletions, at) => {
+            Some(match self.locate(positions.next()?) {
+                Location::Listed(event) => Span::One(event),
+                Location::Packed(deletions, at) => {
                     let more = positions.len().min(deletions.count() - at - 1);
                     positions.start += more;
                     Span::Packed(deletions.slice(at..at + 1 + more))
@@ -142,21 +144,21 @@ impl Events {
     }
 
     pub(crate) fn version(&self, at: usize) -> Version {
-        match self.place(at) {
-            Place::Listed(event) => event.version(),
-            Place::Packed(deletions, at) => deletions.version(at),
+        match self.locate(at) {
+            Location::Listed(event) => event.version(),
+            Location::Packed(deletions, at) => deletions.version(at),
         }
     }
 
-    fn place(&self, mut at: usize) -> Place<'_> {
+    fn locate(&self, mut at: usize) -> Location<'_> {
         for (before, deletions) in &self.packed {
             match at.checked_sub(*before) {
                 None => break,
-                Some(within) if within < deletions.count() => return Place::Packed(deletions, within),
+                Some(within) if within < deletions.count() => return Location::Packed(deletions, within),
                 Some(_) => at -= deletions.count(),
             }
         }
-        Place::Listed(&self.listed[at])
+        Location::Listed(&self.listed[at])
     }
 }
 

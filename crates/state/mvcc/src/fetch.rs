@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use crate::chunks::Chunks;
 use crate::error::{ReadError, missing_row};
-use crate::hot::HotRecords;
+use crate::record_cache::RecordCache;
 use crate::overlay::Overlay;
 use crate::query::Records;
 use crate::record::Record;
@@ -16,15 +16,15 @@ use crate::select::Stored;
 pub(crate) struct Fetch<'a> {
     view: View,
     overlay: Option<&'a Overlay>,
-    hot: &'a HotRecords,
+    record_cache: &'a RecordCache,
 }
 
 impl<'a> Fetch<'a> {
-    pub(crate) fn new(view: View, overlay: Option<&'a Overlay>, hot: &'a HotRecords) -> Fetch<'a> {
-        Fetch { view, overlay, hot }
+    pub(crate) fn new(view: View, overlay: Option<&'a Overlay>, record_cache: &'a RecordCache) -> Fetch<'a> {
+        Fetch { view, overlay, record_cache }
     }
 
-    /// Visits records in any order, each with its position in `stored`.
+    /// Calls `take` with each record and its position in `stored`, in any order.
     pub(crate) fn visit_stored(
         &self,
         stored: &[Stored],
@@ -32,7 +32,7 @@ impl<'a> Fetch<'a> {
     ) -> Result<(), ReadError> {
         let mut committed = Vec::with_capacity(stored.len());
         for (place, revision) in stored.iter().map(Stored::revision).enumerate() {
-            match self.own(revision) {
+            match self.uncommitted_record(revision) {
                 Some(bytes) => take(place, &bytes),
                 None => committed.push((revision, place)),
             }
@@ -45,13 +45,13 @@ impl<'a> Fetch<'a> {
             let one = one.revision();
             let read = || self.view.get(&one.to_row_key())?.ok_or_else(|| missing_row(one));
             // A transaction's own record is not cached: the transaction may be dropped, and its revision used again.
-            let record = self.own(one).map_or_else(|| self.hot.get_or_read(one, read), Ok)?;
+            let record = self.uncommitted_record(one).map_or_else(|| self.record_cache.get_or_read(one, read), Ok)?;
             return Ok(vec![Record(record)]);
         }
         let mut records = vec![Record(Bytes::new()); picked.len()];
         let mut stored = Vec::with_capacity(picked.len());
         for (place, revision) in picked.iter().map(Stored::revision).enumerate() {
-            match self.own(revision) {
+            match self.uncommitted_record(revision) {
                 Some(bytes) => records[place].0 = bytes,
                 None => stored.push((revision, place)),
             }
@@ -63,38 +63,38 @@ impl<'a> Fetch<'a> {
         Ok(records)
     }
 
-    /// Visits the records at these revisions, in any order, each with the position given beside its revision.
+    /// Calls `take` with the record at each revision and the position that is paired with that revision, in any order.
     pub(crate) fn visit(
         &self,
         mut stored: Vec<(Revision, usize)>,
         mut take: impl FnMut(usize, &[u8]),
     ) -> Result<(), ReadError> {
-        let mut others = 0;
+        let mut max_other_rows = 0;
         if is_dense(stored.iter().map(|(revision, _)| revision.main)) {
             stored.sort_unstable();
-            others = stored.len() * WORTH_OTHERS;
+            max_other_rows = stored.len() * ROWS_PER_LOOKUP;
         }
         let keys: Vec<_> = stored.iter().map(|(revision, _)| revision.to_row_key()).collect();
-        let found = self.view.read_each(&keys, others, |at, bytes| take(stored[at].1, bytes))?;
+        let found = self.view.read_each(&keys, max_other_rows, |at, bytes| take(stored[at].1, bytes))?;
         stored.get(found).map_or(Ok(()), |(revision, _)| Err(missing_row(*revision)))
     }
 
-    /// The record at a revision that the reading transaction itself wrote.
-    fn own(&self, revision: Revision) -> Option<Bytes> {
+    /// Returns the record at `revision` if the reading transaction itself wrote it and has not committed it yet.
+    fn uncommitted_record(&self, revision: Revision) -> Option<Bytes> {
         let changes = self.overlay.filter(|overlay| !overlay.is_empty())?.changes();
         (revision.main == changes.revision(0).main).then(|| changes.get(revision.sub as usize).record.clone())
     }
 }
 
-/// The number of rows that a scan passes in the time of one lookup.
-const WORTH_OTHERS: usize = 4;
+/// The number of rows that a scan reads in the time of one lookup.
+const ROWS_PER_LOOKUP: usize = 4;
 
-/// A scan is never better than lookups for so few rows.
-const FEW: usize = 8;
+/// Up to this number of rows, lookups are always at least as fast as a scan.
+const MAX_ROWS_WITHOUT_SCAN: usize = 8;
 
 /// Whether one scan over these main revisions is faster than a lookup for each. This is common for keys that
 /// were written one after the other.
 pub(crate) fn is_dense(mains: impl ExactSizeIterator<Item = i64> + Clone) -> bool {
     let (Some(first), Some(last)) = (mains.clone().min(), mains.clone().max()) else { return false };
-    mains.len() > FEW && (last - first) as u64 <= (mains.len() * WORTH_OTHERS) as u64
+    mains.len() > MAX_ROWS_WITHOUT_SCAN && (last - first) as u64 <= (mains.len() * ROWS_PER_LOOKUP) as u64
 }

@@ -1,4 +1,4 @@
-//! A checksum of the history, by which members, also beside etcd, detect that they have diverged.
+//! `HashKV`: a checksum of the history, by which members detect that they have diverged. It equals etcd's, so members of Cairn and of etcd can be compared.
 
 use std::ops::ControlFlow;
 
@@ -23,16 +23,14 @@ pub struct HashKv {
     pub compact_revision: i64,
     /// The last revision that was hashed.
     pub revision: i64,
-    /// Whether the same history can have another hash for these two revisions.
+    /// Whether a store with the same history can return a different hash for the same `compact_revision` and `revision`.
     ///
-    /// That is so if the store was compacted, and no key exists at `revision`. etcd then hashes whichever old rows are on its
-    /// disk. So the hash changes when a compaction to `revision` is scheduled, and in etcd also while rows are removed.
+    /// A hash is ambiguous if the store was compacted, and no key exists at `revision`. etcd then hashes whichever old rows are on its disk. So the hash changes when a compaction to `revision` is scheduled, and in etcd also while rows are removed.
     pub is_ambiguous: bool,
 }
 
 impl HashKv {
-    /// Whether the two hashes prove that their stores have different histories. Every verdict about a member, a replica or a
-    /// backup asks this function. One hash that is not ambiguous is enough, since an equal history would have keys too.
+    /// Whether the two hashes prove that their stores have different histories. Every consistency check of a member, a replica or a backup calls this function. It suffices that one hash is unambiguous: that store has keys or was never compacted, and the same would hold for a store with an equal history.
     pub fn contradicts(&self, other: &HashKv) -> bool {
         self.has_span_of(other) && self.hash != other.hash && !(self.is_ambiguous && other.is_ambiguous)
     }
@@ -48,8 +46,7 @@ impl HashKv {
 }
 
 impl Store {
-    /// Hashes what is readable up to `revision`, 0 for the current one. Up to a negative revision there is
-    /// nothing.
+    /// Hashes the readable history up to `revision`; 0 means the current revision. A negative revision hashes no rows.
     ///
     /// The hash covers all rows above the compacted revision, and of the rows at or below it those that are
     /// visible at `revision`. It does not cover a tombstone at exactly the compacted revision, which etcd
@@ -66,8 +63,7 @@ impl Store {
         self.hash_kv_with(revision, LongValues::Read)
     }
 
-    /// As [`Store::hash_kv`], which reads the long values. Without that, the time depends on the number of rows
-    /// alone.
+    /// Like [`Store::hash_kv`], but `long_values` chooses whether the long values, which the backend stores apart from their rows, are read. If they are not, the time depends only on the number of rows.
     ///
     /// # Errors
     /// Those of [`Store::hash_kv`].
@@ -97,14 +93,13 @@ impl Store {
     /// that execute the same compactions get the same hashes, whatever their current revision. It reads no long
     /// values.
     ///
-    /// `None` if no compaction is scheduled, one has begun already, or one was interrupted by a restart. A
-    /// compaction to revision 0 has no hash, since that number stands for the current revision.
+    /// `None` if no compaction is scheduled, one has begun already, or one was interrupted by a restart. A compaction to revision 0 has no hash, since that number means the current revision.
     ///
     /// # Errors
     /// When the store fails.
     pub fn hash_before_compaction(&self) -> Result<Option<HashKv>, ReadError> {
         let (snapshot, finished) = {
-            // Compaction steps hold this lock, so the view is older than the first one.
+            // Compaction steps also hold this lock, so the view is opened before any step removes a row.
             let sweep = self.shared.sweep.lock();
             let target = self.compact_revision();
             let Some(finished) = sweep.before(target).filter(|_| target > 0) else { return Ok(None) };
@@ -114,8 +109,8 @@ impl Store {
             return Ok(None);
         }
         let revision = snapshot.compact;
-        let ends = snapshot.has_tombstone_at(revision)?;
-        let hash = snapshot.hash(revision, finished, ends, LongValues::Unread)?;
+        let has_tombstone = snapshot.has_tombstone_at(revision)?;
+        let hash = snapshot.hash(revision, finished, has_tombstone, LongValues::Unread)?;
         let mut kept = self.shared.compacted_hashes.lock();
         // Another caller may have hashed the same revision meanwhile.
         if kept.last().is_some_and(|last| last.revision >= revision) {
@@ -156,8 +151,7 @@ struct Snapshot {
 }
 
 impl Snapshot {
-    /// Hashes up to `at`, as if `compact` were the last compaction. `leaves_rows` is true if a compaction to
-    /// `at` leaves a row even when no key exists then.
+    /// Hashes up to revision `at`, as if `compact` were the last compacted revision. `leaves_rows` is true if a compaction to `at` keeps some row (a tombstone) even though no key exists at `at`.
     fn hash(
         self,
         at: i64,
@@ -165,7 +159,7 @@ impl Snapshot {
         leaves_rows: bool,
         long_values: LongValues,
     ) -> Result<HashKv, ReadError> {
-        // etcd treats this row as the latest version of a key without a name, which no compaction removes.
+        // etcd treats the bump row as the latest version of the empty key, so no compaction removes it.
         let bump = self.bump.filter(|bump| bump.main <= at);
         let (has_keys, mut kept) =
             kept(&self.index, self.current, at, compact, leaves_rows || bump.is_some());
@@ -210,18 +204,16 @@ fn hash_rows(
     Ok(hash)
 }
 
-/// Whether a key exists at `at`, and the revisions at or below the compacted one that are hashed, ascending. A store that was
-/// never compacted is not searched for a key.
+/// Returns whether any key exists at `at`, and the rows at or below `compact` that the hash covers, in ascending order. For a store that was never compacted, returns false and no rows.
 ///
-/// These are the ones visible at the hashed revision. If none are and no other row is left, etcd hashes all
-/// rows that its last compaction kept: those visible at the compacted revision.
+/// The covered rows are those visible at `at`. If no key exists at `at` and `leaves_rows` is false, etcd instead hashes all rows that its last compaction kept, which are those visible at `compact`.
 fn kept(index: &Index, current: i64, at: i64, compact: i64, leaves_rows: bool) -> (bool, Vec<Revision>) {
     if compact < 0 {
         return (false, Vec::new());
     }
     let visible = |at: i64| {
         let mut any = false;
-        // With room for the row of a restore. A vector that grows would occupy twice the memory.
+        // The extra slot is for the bump row. Growing the vector for it would double its memory.
         let mut revisions = Vec::with_capacity(index.live() as usize + 1);
         Source::new(index, current, at, None).visit(&KeyRange::all(), |_, version| {
             any = true;

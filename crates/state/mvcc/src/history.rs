@@ -8,9 +8,7 @@
 //! put@2  put@3  delete@4  put@6        older: [2 v1] [3 v2] [4 tombstone]    latest: [6 v1, created 6]
 //! ```
 //!
-//! Most keys have one version, which is stored in place. Older versions are in chunks that never change once
-//! they are full: a write to a key with 100,000 versions must not copy all of them because a reader holds a
-//! snapshot.
+//! Most keys have one version, which is stored inline. Older versions are in chunks that never change once they are full: while a reader holds a snapshot, a write to a key with 100,000 versions then need not copy them all.
 
 use std::mem::replace;
 use std::sync::Arc;
@@ -32,7 +30,7 @@ pub struct KeyInfo {
     pub lease: i64,
 }
 
-/// One version of a key in the index: all of its record but key and value.
+/// One version of a key in the index: all fields of its record except the key and the value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Version {
     pub(crate) main: i64,
@@ -40,10 +38,9 @@ pub(crate) struct Version {
     /// The number of puts since the key was created; 0 for a tombstone.
     pub(crate) version: i64,
     pub(crate) lease: i64,
-    /// Four bytes instead of eight save four megabytes per million keys; no transaction has 2^32 changes.
+    /// The sub revision. No transaction has 2^32 changes, and four bytes instead of eight save four megabytes per million keys.
     pub(crate) sub: u32,
-    /// The length of the stored record in bytes. It gives the size of an answer before its records are read, and what
-    /// a part of the key space takes.
+    /// The length of the stored record in bytes. It gives the size of a response before its records are read, and the space that a range of keys occupies.
     pub(crate) length: u32,
 }
 
@@ -67,7 +64,7 @@ impl Version {
     /// The version of a deletion, whose record of `length` bytes holds the key alone.
     pub(crate) fn tombstone(at: Revision, length: usize) -> Version {
         let length = u32::try_from(length).unwrap_or(u32::MAX);
-        Version { main: at.main, sub: narrow(at.sub), create: 0, version: 0, lease: 0, length }
+        Version { main: at.main, sub: to_u32(at.sub), create: 0, version: 0, lease: 0, length }
     }
 
     #[inline]
@@ -103,7 +100,7 @@ impl Version {
     }
 }
 
-fn narrow(sub: i64) -> u32 {
+fn to_u32(sub: i64) -> u32 {
     u32::try_from(sub).expect("a transaction has fewer than 2^32 changes")
 }
 
@@ -117,7 +114,7 @@ pub(crate) struct KeyHistory {
 /// The versions before the latest, in ascending order: first the full chunks, then the tail.
 #[derive(Clone, Debug)]
 enum Older {
-    /// Without a second allocation, since every deleted key has an older version.
+    /// A single older version, stored without a second allocation. The case is common, since every deleted key has an older version.
     One(Version),
     Many {
         full: Vec<Chunk>,
@@ -125,7 +122,7 @@ enum Older {
     },
 }
 
-/// Versions that never change, and the bytes of their records: so the size of a key takes no look at each.
+/// An immutable group of versions. `bytes` caches the total length of their records, so that the size of a key is computed without visiting every version.
 #[derive(Clone, Debug)]
 struct Chunk {
     versions: Arc<[Version]>,
@@ -147,7 +144,7 @@ const CHUNK: usize = 64;
 
 /// Whether versions of a key are left after a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Left {
+pub(crate) enum VersionsLeft {
     Something,
     Nothing,
 }
@@ -187,7 +184,7 @@ impl KeyHistory {
         self.last_until(at).filter(|version| !version.is_tombstone())
     }
 
-    /// The key's part in the sizes of all.
+    /// What this key contributes to the sums of the index.
     pub(crate) fn sizes(&self) -> Sizes {
         let mut sizes = self.latest.sizes();
         if let Some(older) = &self.older {
@@ -236,18 +233,18 @@ impl KeyHistory {
     /// Removes the [dead](Self::dead) versions before the revision `before`, and returns them so that they are freed
     /// without a lock.
     ///
-    /// It does not visit each, so a key with a million of them does not hold the lock longer than one with two.
-    pub(crate) fn compact(&mut self, at: i64, before: Revision) -> (Left, Removed) {
+    /// The versions are not visited one by one, so a key with a million versions holds the lock hardly longer than a key with two.
+    pub(crate) fn compact(&mut self, at: i64, before: Revision) -> (VersionsLeft, Removed) {
         let keep = self.first_kept(at).min(before);
         if self.latest.revision() < keep {
-            return (Left::Nothing, Removed { _versions: self.older.take() });
+            return (VersionsLeft::Nothing, Removed { _versions: self.older.take() });
         }
         let Some(older) = self.older.as_mut().filter(|older| older.first().revision() < keep) else {
-            return (Left::Something, Removed { _versions: None });
+            return (VersionsLeft::Something, Removed { _versions: None });
         };
         let left = older.since(keep);
         let removed = if left.is_empty() { self.older.take() } else { Some(replace(older, Arc::new(left))) };
-        (Left::Something, Removed { _versions: removed })
+        (VersionsLeft::Something, Removed { _versions: removed })
     }
 
     /// The versions that no compaction at `at` removes, oldest first.
@@ -273,15 +270,14 @@ impl KeyHistory {
     }
 }
 
-/// Whether a version at or below the compacted revision can be removed: it is a tombstone, and no watch can
-/// start at it any more.
+/// Whether a version at or below the compacted revision can be removed: it is a tombstone, and it is below that revision, so no watch can start at it any more.
 fn is_removable(version: &Version, at: i64) -> bool {
-    // Planted: the deletion at the compacted revision itself is taken away too.
+    // Planted: the deletion at the compacted revision itself is removed too.
     let dropped = version.main == at && planted::is("tombstone-at-compact-revision-dropped");
     version.is_tombstone() && (version.main < at || dropped)
 }
 
-/// The list of versions that a compaction has replaced.
+/// The versions that a compaction has detached from a key. The caller drops them after it has released the lock.
 pub(crate) struct Removed {
     _versions: Option<Arc<Older>>,
 }
@@ -380,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_between_versions_see_the_one_before() {
+    fn a_read_between_versions_sees_the_earlier_version() {
         let history = history(&[2, 3, -5, 8]);
         let seen: Vec<_> = (1..10).map(|at| history.visible(at).map(|v| v.main)).collect();
         assert_eq!(
@@ -406,13 +402,13 @@ mod tests {
             let dead: Vec<i64> = history.dead(at).map(|revision| revision.main).collect();
             assert_eq!(dead, expected_dead, "at {at}");
             assert_eq!(history.is_compactable(at, Revision::MAX), !dead.is_empty(), "at {at}");
-            // First a part of them, and then the rest.
+            // Compacts a part of the dead versions first, and then the rest.
             let before = Revision::new(3, 0);
-            assert_eq!(history.compact(at, before).0, Left::Something);
+            assert_eq!(history.compact(at, before).0, VersionsLeft::Something);
             let dead = history.dead(at).map(|revision| revision.main);
             assert!(dead.eq(expected_dead.iter().copied().filter(|main| *main >= 3)), "at {at}");
             assert!(!history.is_compactable(at, before));
-            assert_eq!(history.compact(at, Revision::MAX).0, Left::Something);
+            assert_eq!(history.compact(at, Revision::MAX).0, VersionsLeft::Something);
             assert_eq!(revisions(&history), expected_left, "at {at}");
             assert!(!history.is_compactable(at, Revision::MAX), "a second compaction at {at} finds nothing");
         }
@@ -421,10 +417,10 @@ mod tests {
     #[test]
     fn a_deleted_key_vanishes_once_compaction_is_past_its_tombstone() {
         let mut deleted = history(&[2, -5]);
-        assert_eq!(deleted.compact(5, Revision::MAX).0, Left::Something);
+        assert_eq!(deleted.compact(5, Revision::MAX).0, VersionsLeft::Something);
         assert_eq!(revisions(&deleted), [-5]);
         assert!(!deleted.is_compactable(5, Revision::MAX) && deleted.is_compactable(6, Revision::MAX));
-        assert_eq!(deleted.compact(6, Revision::MAX).0, Left::Nothing);
+        assert_eq!(deleted.compact(6, Revision::MAX).0, VersionsLeft::Nothing);
     }
 
     #[test]
@@ -439,7 +435,7 @@ mod tests {
                 let mut history = KeyHistory::new(put(3, 0));
                 both.iter().chain(&later).for_each(|&version| history.push(version));
                 assert_eq!(history.dead(5).collect::<Vec<_>>(), [Revision::new(3, 0)]);
-                assert_eq!(history.compact(5, Revision::MAX).0, Left::Something);
+                assert_eq!(history.compact(5, Revision::MAX).0, VersionsLeft::Something);
                 let expected: Vec<Version> = both.into_iter().chain(later).collect();
                 assert_eq!(history.versions().copied().collect::<Vec<_>>(), expected);
                 assert!(

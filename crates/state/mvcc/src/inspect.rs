@@ -1,4 +1,4 @@
-//! The queries of the Inspect API. They only read, and none of them is in the core.
+//! The queries of Cairn's Inspect API, which is behind commands such as `cairn du` and `cairn history`. They only read, and no ordinary read or write depends on them.
 
 pub(crate) mod differences;
 pub(crate) mod scope;

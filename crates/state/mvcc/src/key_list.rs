@@ -1,6 +1,6 @@
 //! A long list of keys without values, which is read from a snapshot of the index while it is sent.
 //!
-//! The index shares the common starts of keys, so a copy of them can be many times its size.
+//! The index stores common prefixes once, so a copy of the keys could be many times the size of the index.
 
 use std::ops::{ControlFlow, Range};
 
@@ -12,14 +12,14 @@ use crate::index::Index;
 use crate::query::{RangeQuery, Records};
 use crate::select::{Source, key_record, passes};
 
-/// The list keeps one of so many keys, from which a read can start.
+/// The list stores every `STRIDE`th key. A read starts its walk at the nearest stored key.
 pub(crate) const STRIDE: usize = 64;
 
 pub(crate) struct KeyList {
     pub(crate) index: Index,
     pub(crate) at: i64,
     pub(crate) query: RangeQuery,
-    /// The bytes of each record.
+    /// The length of each record, in bytes.
     pub(crate) lengths: Vec<u32>,
     /// The key at each multiple of [`STRIDE`].
     pub(crate) starts: Vec<Bytes>,
@@ -38,7 +38,7 @@ impl KeyList {
         };
         let (mut records, mut chunks) = (Vec::with_capacity(part.len()), Chunks::default());
         let mut position = part.start / STRIDE * STRIDE;
-        // The last position is in the range of the query, so the walk needs no other end.
+        // The walk stops at `part.end`, which lies within the query's range, so the walked range needs no upper bound.
         Source::latest(&self.index, self.at, None).visit(&KeyRange::From(start.clone()), |key, version| {
             if passes(&self.query, version) {
                 if position >= part.start {

@@ -3,8 +3,7 @@
 //! The index has the length of every record, so the size of a response is known before any of it is read. A
 //! [`RecordList`] keeps 16 bytes for each record, and the caller reads the records in parts while it sends them.
 //!
-//! A list holds no [`View`] between two reads, because a view keeps buffered rows and freed pages alive. Only a
-//! compaction or a snapshot can remove its rows, and both first leave a view for the lists that exist ([`Retired`]).
+//! A list holds no [`View`] between two reads, because a view keeps buffered rows and freed pages alive. Only a compaction or the installation of a snapshot can remove its rows, and both first save a view for the existing lists ([`RetainedView`]).
 
 use std::fmt;
 use std::ops::Range;
@@ -15,22 +14,21 @@ use bytes::BytesMut;
 
 use crate::error::{ReadError, missing_row};
 use crate::fetch::{Fetch, is_dense};
-use crate::hot::{self, HotRecords};
+use crate::record_cache::{self, RecordCache};
 use crate::key_list::KeyList;
 use crate::overlay::Overlay;
 use crate::query::Records;
 use crate::select::{Stored, StoredList};
 use crate::store::Shared;
 
-/// The rows as they were before the next compaction or snapshot. Empty until that happens.
+/// A slot that lists share with the store. It is empty until the next compaction or snapshot installation, which saves a view of the rows there before it removes any.
 #[derive(Clone, Default)]
-pub(crate) struct Retired(Arc<OnceLock<View>>);
+pub(crate) struct RetainedView(Arc<OnceLock<View>>);
 
-impl Retired {
-    /// Keeps today's rows readable for the lists that exist. Call it under the write lock of the state, before rows
-    /// become removable.
-    pub(crate) fn retire(&mut self, backend: &Backend) {
-        // A backend that gives no view has failed, and so does every later read. Planted: rows-gone-after-miss.
+impl RetainedView {
+    /// If any list shares this slot, saves a view of the current rows in it, and starts a new slot for later lists. Call it under the write lock of the state, before rows become removable.
+    pub(crate) fn retain_view(&mut self, backend: &Backend) {
+        // The error of `view` can be ignored: the backend has then failed, and every later read reports that. Planted: rows-gone-after-miss.
         if Arc::strong_count(&self.0) > 1
             && !planted::is("rows-gone-after-miss")
             && let Ok(view) = backend.view()
@@ -40,23 +38,23 @@ impl Retired {
     }
 }
 
-/// Where the rows of a list are.
+/// The handles through which a list reads its rows.
 #[derive(Clone)]
 pub(crate) struct Rows {
     pub(crate) shared: Arc<Shared>,
-    pub(crate) retired: Retired,
-    pub(crate) hot: Arc<HotRecords>,
+    pub(crate) retained_view: RetainedView,
+    pub(crate) record_cache: Arc<RecordCache>,
 }
 
 impl Rows {
     pub(crate) fn fetch<'a>(&'a self, overlay: Option<&'a Overlay>) -> Result<Fetch<'a>, ReadError> {
         // The lock keeps a compaction from starting between the check and the view.
         let _state = self.shared.state.read();
-        let view = match self.retired.0.get() {
+        let view = match self.retained_view.0.get() {
             Some(view) => view.clone(),
             None => self.shared.backend.view()?,
         };
-        Ok(Fetch::new(view, overlay, &self.hot))
+        Ok(Fetch::new(view, overlay, &self.record_cache))
     }
 }
 
@@ -151,13 +149,12 @@ impl RecordList {
         from..(from + fits.count().max(1)).min(self.len())
     }
 
-    /// Whether one read of all records is much faster than reads in parts of `bytes` bytes: one scan finds all rows, while
-    /// the rows of a part lie far apart, and are so short that finding them costs more than copying them.
+    /// Whether reading all records at once is much faster than reading them in parts of `bytes` bytes. That is the case if the records are short, and their revisions are dense enough for one scan as a whole, but too scattered for a scan within one part.
     pub fn is_faster_at_once(&self, bytes: usize) -> bool {
         let List::Stored(stored, _) = &self.0 else { return false };
         let is_near = |stored: &[Stored]| is_dense(stored.iter().map(|stored| stored.revision().main));
         let part = self.part(0, bytes);
-        part.len() > bytes / hot::MAX_RECORD && is_near(stored) && !is_near(&stored[part])
+        part.len() > bytes / record_cache::MAX_RECORD && is_near(stored) && !is_near(&stored[part])
     }
 
     /// Reads the records at these positions.
@@ -196,9 +193,9 @@ impl RecordList {
         let fetch = rows.fetch(None)?;
         // Only reads of a single key use the cache of records.
         if let ([one], 1) = (stored, self.len())
-            && one.length as usize <= hot::MAX_RECORD
+            && one.length as usize <= record_cache::MAX_RECORD
         {
-            if rows.hot.visit(one.revision(), &mut append).is_none() {
+            if rows.record_cache.visit(one.revision(), &mut append).is_none() {
                 let record = fetch.fetch(stored)?.remove(0).0;
                 if record.len() != one.length as usize {
                     return Err(missing_row(one.revision()));
@@ -216,7 +213,7 @@ impl RecordList {
             } else if let Some(&begin) = begins.get(place) {
                 out[begin..][..bytes.len()].copy_from_slice(bytes);
             } else {
-                // Records arrive in any order. Only those that are overtaken need their space filled with zeros.
+                // Records arrive in any order. Space is reserved, as zeros, for the earlier records that have not arrived yet.
                 for overtaken in &stored[begins.len()..place] {
                     prefix(overtaken.length as usize, out);
                     begins.push(out.len());

@@ -23,10 +23,10 @@ use crate::revision::Revision;
 use crate::runs::{self, Batch, Run};
 use crate::store::State;
 
-/// The contents of a store that was opened.
+/// A summary of what was found when a store was opened.
 #[derive(Clone, Debug, Default)]
 pub struct Opened {
-    /// The keys that are attached to a lease, with its id, in key order.
+    /// Each key that is attached to a lease, with the lease's ID, in key order.
     pub leases: Vec<(Bytes, i64)>,
     /// The number of keys that exist.
     pub keys: usize,
@@ -34,11 +34,10 @@ pub struct Opened {
     pub rows: usize,
 }
 
-/// Fewer rows are read by the calling thread alone, so that small stores, as in the simulator, are always
-/// read by the same calls in the same order.
-const WORTH_THREADS: u64 = 20_000;
+/// The fewest rows for which several threads are used. Smaller stores, such as the simulator's, are read by the calling thread alone, and so in a deterministic order.
+const MIN_ROWS_FOR_THREADS: u64 = 20_000;
 
-/// Pieces per thread. They divide the revisions evenly and not the rows, so their sizes differ.
+/// Each thread gets several pieces to balance the load: pieces span equally many revisions, but differ in their number of rows.
 const PIECES_PER_THREAD: usize = 8;
 
 /// Rebuilds the state from the rows in `view` and the markers in the table `meta`.
@@ -47,10 +46,10 @@ pub(crate) fn rebuild(
     meta: impl Fn(&[u8]) -> Result<Option<Bytes>, backend::Error>,
 ) -> Result<(State, Sweep, Opened), ReadError> {
     let threads =
-        if view.approximate_rows()? < WORTH_THREADS { 1 } else { Machine::detect().startup_threads() };
+        if view.approximate_rows()? < MIN_ROWS_FOR_THREADS { 1 } else { Machine::detect().startup_threads() };
     let pieces = view.split(if threads == 1 { 1 } else { threads * PIECES_PER_THREAD })?;
     let mut pieces = in_parallel(threads, pieces, |range| Piece::read(view, range));
-    // Damage that one thread finds makes the others fail too, and must be the error that is returned.
+    // Corruption that one thread finds makes the other threads fail too. It is sorted first, so that it is the error that is returned.
     pieces.sort_by_key(|piece| !matches!(piece, Err(ReadError::Storage(backend::Error::Corrupt(_)))));
     let pieces = pieces.into_iter().collect::<Result<Vec<Piece>, ReadError>>()?;
 
@@ -63,7 +62,7 @@ pub(crate) fn rebuild(
     Ok((state, sweep, opened))
 }
 
-/// The index of a store, which can outlive it.
+/// The index of a store, detached so that the store can be reopened without reading its rows again.
 #[derive(Clone)]
 pub struct IndexedRows {
     pub(crate) index: Index,
@@ -77,7 +76,7 @@ impl std::fmt::Debug for IndexedRows {
     }
 }
 
-/// Makes the state of these rows and the markers in the table `meta`.
+/// Builds the store's state from an index and from the compaction markers in the table `meta`.
 pub(crate) fn resume(
     IndexedRows { index, newest, bump }: IndexedRows,
     meta: impl Fn(&[u8]) -> Result<Option<Bytes>, backend::Error>,
@@ -85,7 +84,7 @@ pub(crate) fn resume(
     let scheduled = compaction::read_marker(&meta, compaction::SCHEDULED)?.unwrap_or(-1);
     let finished = compaction::read_marker(&meta, compaction::FINISHED)?.unwrap_or(-1);
     let compact = scheduled.max(finished);
-    // Revisions never decrease: the compacted one existed, and a new store begins at 1.
+    // The current revision is at least the compacted one, even if no row of it is left. A new store begins at 1.
     let current = newest.max(bump.map_or(1, |bump| bump.main)).max(compact).max(1);
     Ok((
         State {
@@ -95,8 +94,8 @@ pub(crate) fn resume(
             is_committing: false,
             compact,
             bump,
-            retired: Default::default(),
-            hot: Default::default(),
+            retained_view: Default::default(),
+            record_cache: Default::default(),
         },
         Sweep::resumed(finished, scheduled),
     ))
@@ -110,7 +109,7 @@ struct Piece {
     runs: Vec<Run>,
     /// The last main revision.
     newest: Option<i64>,
-    /// The last row without a key.
+    /// The revision of the last bump row.
     bump: Option<Revision>,
 }
 
@@ -212,7 +211,7 @@ fn in_parallel<T: Send + Sync + Clone, R: Send>(
         }
     };
     let mut done: Vec<(usize, R)> = std::thread::scope(|scope| {
-        // The work of a thread that the system refuses goes to the others.
+        // If a thread cannot be spawned, the other threads do its work.
         let start = |_| std::thread::Builder::new().spawn_scoped(scope, worker).ok();
         let workers: Vec<_> = (1..threads).map_while(start).collect();
         let mut done = worker();

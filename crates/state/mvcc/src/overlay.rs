@@ -13,16 +13,16 @@ use crate::revision::Revision;
 
 /// Changes in order; the position of a change is its sub revision.
 ///
-/// Most transactions make few changes, which are searched one by one. With more than [`FEW`], a map holds the
+/// Most transactions make few changes, which are searched one by one. With more than [`MAX_CHANGES_WITHOUT_MAP`], a map holds the
 /// last listed change of each key. Packed deletions are sorted by key, and need no map.
 #[derive(Default)]
 pub(crate) struct Overlay {
     changes: Events,
-    /// Positions in [`Events::listed`].
+    /// For each key, the position of its last change in [`Events::listed`]. Empty while there are at most [`MAX_CHANGES_WITHOUT_MAP`] listed changes.
     last: BTreeMap<Bytes, usize>,
 }
 
-const FEW: usize = 8;
+const MAX_CHANGES_WITHOUT_MAP: usize = 8;
 
 impl Overlay {
     pub(crate) fn is_empty(&self) -> bool {
@@ -45,10 +45,10 @@ impl Overlay {
         self.map_from(listed);
     }
 
-    /// Adds the listed changes from a position on to the map, if one is needed.
+    /// Adds the listed changes from position `from` on to the map `last`, once there are more than [`MAX_CHANGES_WITHOUT_MAP`].
     fn map_from(&mut self, from: usize) {
         let listed = self.changes.listed();
-        if listed.len() > FEW {
+        if listed.len() > MAX_CHANGES_WITHOUT_MAP {
             let from = if self.last.is_empty() { 0 } else { from };
             self.last.extend(listed.iter().enumerate().skip(from).map(|(at, event)| (event.key.clone(), at)));
         }
@@ -73,7 +73,7 @@ impl Overlay {
         self.changes.packed().filter_map(|deletions| Some(deletions.revision(deletions.find(key)?))).last()
     }
 
-    /// The last change of each key of a range, in the order of keys, unless that is a packed deletion.
+    /// The last change of each key in a range, in key order. Keys whose last change is a packed deletion are omitted.
     pub(crate) fn latest_in(&self, range: &KeyRange) -> Vec<&Event> {
         let listed = self.changes.listed();
         let mut found: Vec<&Event>;

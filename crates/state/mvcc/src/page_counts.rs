@@ -1,8 +1,6 @@
-//! Remembers the counts of lists that are read in pages.
+//! Caches the `count` of paginated range requests.
 //!
-//! Each page reports the number of keys from its first one to the end of the range, at the revision of the list. Counting them visits
-//! every node that has changed since, so beside writes a list would cost the square of its length. But a count in the past never
-//! changes, and that of a page differs from that of the last page only by the keys between their starts.
+//! Each page reports the number of keys from its first key to the end of the range, at the revision of the first page. Counting at a past revision visits every node that has changed since, so under concurrent writes the cost of a paginated list would be quadratic in its length. But a count at a past revision never changes. So a page's count is derived from the previous page's count, by counting only the keys between the starts of the two pages.
 
 use std::collections::VecDeque;
 
@@ -12,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::index::Index;
 
-/// The lists that are remembered.
+/// How many paginated lists are cached at once.
 const LISTS: usize = 64;
 
 /// The counts of ranges with a longer start or end are not remembered.
@@ -55,7 +53,7 @@ impl PageCounts {
         if start.len() <= MAX_KEY_BYTES {
             // Slices would keep the whole request in memory.
             let (start, end) = (Bytes::copy_from_slice(start), end.map(|end| Bytes::copy_from_slice(end)));
-            // A page that is further away belongs to another client.
+            // A cached page is replaced only if this page continues it. A page more than `limit` keys away belongs to another client.
             let continued = known.filter(|_| distance <= limit as u64);
             let mut pages = self.0.lock();
             pages.retain(|page| Some(page) != continued.as_ref());
@@ -65,7 +63,7 @@ impl PageCounts {
         total
     }
 
-    /// The last page of the same list that does not start behind `start`, or else the first.
+    /// Among the cached pages with the same revision and range end, returns the last that starts at or before `start`, or else the first.
     fn nearest(&self, at: i64, start: &Bytes, end: Option<&Bytes>) -> Option<Page> {
         let pages = self.0.lock();
         let same = pages.iter().filter(|page| page.at == at && page.end.as_ref() == end);

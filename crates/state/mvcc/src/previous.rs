@@ -18,25 +18,24 @@ use crate::record::Record;
 use crate::select::Stored;
 use crate::store::Store;
 
-/// The previous records of a deletion with more keys are found in parts of [`PART`] events when they are needed.
+/// If a sequence has packed deletions and more events than this, its previous records are looked up on demand, in parts of [`PART`] events.
 const MAX_AT_ONCE: usize = 8_192;
 const PART: usize = 512;
 
-/// The parts that stay after they were found: one for each of so many readers.
+/// How many parts are cached after their lookup. This many readers can each be at a different part.
 const CACHED_PARTS: usize = 32;
 
-/// The previous record of each of some events, read on demand. An event has none if it created its key, or if the
-/// revision before it is compacted.
-pub struct PreviousRecords(Found);
+/// The previous records of a sequence of events, read on demand. An event has no previous record if it created its key, or if the revision before it is compacted.
+pub struct PreviousRecords(Lookup);
 
-enum Found {
+enum Lookup {
     All(Part),
     InParts {
         events: Events,
         index: Index,
         oldest: i64,
         rows: Rows,
-        /// By their number; the newest first.
+        /// The cached parts, each with its number, the most recent first.
         cache: Mutex<VecDeque<(usize, Arc<Part>)>>,
     },
 }
@@ -44,7 +43,7 @@ enum Found {
 /// The previous records of consecutive events.
 struct Part {
     list: RecordList,
-    /// For each event, and for the end, the number of records of the events before it.
+    /// For each event, the number of previous records that the earlier events have. A last element holds the total.
     offsets: Vec<u32>,
 }
 
@@ -61,22 +60,22 @@ impl Store {
         let (oldest, all) = (state.compact.max(1), 0..events.len());
         let rows = Rows {
             shared: Arc::clone(&self.shared),
-            retired: state.retired.clone(),
-            hot: Arc::clone(&state.hot),
+            retained_view: state.retained_view.clone(),
+            record_cache: Arc::clone(&state.record_cache),
         };
         if events.len() <= MAX_KEYS_UNDER_LOCK {
-            return PreviousRecords(Found::All(find(&state.index, oldest, events, all, rows)));
+            return PreviousRecords(Lookup::All(find(&state.index, oldest, events, all, rows)));
         }
         let index = state.index.clone();
         drop(state);
         PreviousRecords(match events.has_packed() && events.len() > MAX_AT_ONCE {
-            true => Found::InParts { events: events.clone(), index, oldest, rows, cache: Mutex::default() },
-            false => Found::All(find(&index, oldest, events, all, rows)),
+            true => Lookup::InParts { events: events.clone(), index, oldest, rows, cache: Mutex::default() },
+            false => Lookup::All(find(&index, oldest, events, all, rows)),
         })
     }
 }
 
-/// `oldest` is the oldest revision that can be read.
+/// Looks up the previous records of the events at `positions` in the index. `oldest` is the oldest readable revision.
 fn find(index: &Index, oldest: i64, events: &Events, positions: Range<usize>, rows: Rows) -> Part {
     let (mut stored, mut offsets) = (Vec::new(), Vec::with_capacity(positions.len() + 1));
     offsets.push(0);
@@ -141,8 +140,8 @@ impl PreviousRecords {
     /// Calls `f` with the part that has an event, and the position of the event in it.
     fn with_part<T>(&self, event: usize, f: impl FnOnce(&Part, usize) -> T) -> T {
         let (events, index, oldest, rows, cache) = match &self.0 {
-            Found::All(all) => return f(all, event),
-            Found::InParts { events, index, oldest, rows, cache } => (events, index, *oldest, rows, cache),
+            Lookup::All(all) => return f(all, event),
+            Lookup::InParts { events, index, oldest, rows, cache } => (events, index, *oldest, rows, cache),
         };
         let number = event / PART;
         let cached =

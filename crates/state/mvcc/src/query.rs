@@ -1,4 +1,4 @@
-//! Range queries and their answers.
+//! Range queries and their results.
 
 use api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use api::key_range::KeyRange;
@@ -6,7 +6,7 @@ use api::key_range::KeyRange;
 use crate::index::Direction;
 use crate::record::Record;
 
-/// The records of an answer.
+/// The records of a result.
 pub type Records = Vec<Record>;
 
 /// A range query. The fields have the meaning of those in etcd's `RangeRequest`; a filter of 0 is none.
@@ -18,8 +18,7 @@ pub struct RangeQuery {
     pub revision: i64,
     /// Maximum number of records after filters and sorting; unlimited if 0 or less.
     pub limit: i64,
-    /// The order of the answer. `None` is key order; [`SortOrder::None`] with a target other than the key is
-    /// ascending. Records that compare equal stay in key order.
+    /// The order of the result. `None` is key order; [`SortOrder::None`] with a target other than the key is ascending. Records that compare equal stay in key order.
     pub sort: Option<(SortTarget, SortOrder)>,
     /// Leaves out keys last changed before this revision.
     pub min_mod_revision: i64,
@@ -52,7 +51,7 @@ impl RangeQuery {
         }
     }
 
-    /// Whether the answer is in the order of the index.
+    /// Whether the result is in the order of the index.
     pub(crate) fn is_key_order(&self) -> bool {
         self.target() == SortTarget::Key && self.order() != SortOrder::Descend
     }
@@ -73,8 +72,8 @@ impl RangeQuery {
         self.sort.map_or(SortOrder::None, |(_, order)| order)
     }
 
-    /// The limit as a number of records.
-    pub(crate) fn most(&self) -> usize {
+    /// The maximum number of records; `usize::MAX` if the query has no limit.
+    pub(crate) fn max_records(&self) -> usize {
         usize::try_from(self.limit).ok().filter(|&limit| limit > 0).unwrap_or(usize::MAX)
     }
 
@@ -85,8 +84,7 @@ impl RangeQuery {
             || self.max_create_revision != 0
     }
 
-    /// The number of keys that have to be visited. One more than the limit suffices if the first keys are the
-    /// answer.
+    /// The most live keys that the query must visit. In key order and without filters, that is the limit plus one, which shows whether more keys follow. Otherwise it is unbounded.
     pub fn keys_to_visit(&self) -> usize {
         match usize::try_from(self.limit) {
             Ok(limit) if limit > 0 && self.target() == SortTarget::Key && !self.has_filters() => {
@@ -97,7 +95,7 @@ impl RangeQuery {
     }
 }
 
-/// The answer to a [`RangeQuery`].
+/// The result of a [`RangeQuery`].
 #[derive(Clone, Debug)]
 pub struct RangeResult {
     /// The current revision when the read began, whatever revision was read.

@@ -1,4 +1,4 @@
-//! Finds the changes of a few keys by the index, so that a watcher of a quiet key need not read what all others wrote.
+//! Finds the changes of rarely written keys through the index, so that a watcher of such keys catches up without scanning the rows of all other keys.
 
 use std::ops::ControlFlow;
 
@@ -8,23 +8,22 @@ use crate::history::Version;
 use crate::index::Index;
 use crate::revision::Revision;
 
-/// A scan passes about so many rows in the time of one lookup.
+/// The approximate number of rows that a scan reads in the time of one lookup.
 const ROWS_PER_LOOKUP: u64 = 4;
 
-/// So many unchanged keys cost as much as one that has changed. They are visited if they share its leaf.
+/// The cost of visiting a changed key, where an unchanged key costs 1. The walk visits unchanged keys that share a leaf with a changed key.
 const UNCHANGED_PER_KEY: usize = 16;
 
 /// The rows of some consecutive revisions that change certain keys.
 pub(crate) struct RareChanges {
-    /// Ascending, and all of each revision.
+    /// The revisions of the rows, ascending. A main revision is included with all its matching rows or not at all.
     pub(crate) rows: Vec<Revision>,
     /// The first revision that `rows` does not cover.
     pub(crate) next: i64,
 }
 
 impl RareChanges {
-    /// The first `budget` to `2 * budget` changes of `ranges` in the revisions `from..=to`. `None` if a scan of all rows is
-    /// cheaper, or finding them costs more than visiting `budget` changed keys.
+    /// Finds the earliest changes of `ranges` in the revisions `from..=to`, at most `2 * budget` of them. Returns `None` if a scan of all rows is cheaper, or if the search costs more than visiting `budget` changed keys.
     pub(crate) fn find(
         index: &Index,
         ranges: &[&KeyRange],
@@ -33,7 +32,7 @@ impl RareChanges {
         budget: usize,
     ) -> Option<RareChanges> {
         let own: u64 = ranges.iter().map(|range| index.sizes(range).versions).sum();
-        // A scan wastes at most the versions of other keys. If these are few, so must the changes be.
+        // A scan wastes at most the versions outside `ranges`. If these are few, the index wins only for a small number of changes, so the limits are tighter.
         let (keys, most_rows) = match index.versions().saturating_sub(own) {
             others if own * ROWS_PER_LOOKUP <= own + others => (budget, usize::MAX),
             others => (budget.min(others as usize / 2), budget / ROWS_PER_LOOKUP as usize),

@@ -1,4 +1,4 @@
-//! Reads ranges.
+//! Range reads. A read first selects versions in the index, and then fetches their records, at once or on demand.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ impl Store {
         self.shared.all_keys(range, revision, None, holds)
     }
 
-    /// Visits the keys of a range that exist now and have a lease, with the revision that is current.
+    /// Visits the keys of a range that exist now and have a lease. Returns the revision at which they were read.
     pub fn visit_leased(&self, range: &KeyRange, mut visit: impl FnMut(&[u8], KeyInfo)) -> i64 {
         let (current, index) = {
             let state = self.shared.state.read();
@@ -53,7 +53,7 @@ impl Store {
         current
     }
 
-    /// Finds the answer to a query in the index, and reads none of its records.
+    /// Selects the result of a query in the index, and reads none of its records.
     ///
     /// # Errors
     /// As for [`range`](Self::range).
@@ -83,7 +83,7 @@ enum IndexMatches {
 }
 
 impl State {
-    /// The current revision of a reader with these changes of its own, and the revision that it reads at.
+    /// Returns the current revision as the reader sees it, which is one higher if `overlay` has changes, and the revision at which a request for `requested` reads.
     fn revisions(&self, requested: i64, overlay: Option<&Overlay>) -> Result<(i64, i64), ReadError> {
         let current = self.current + i64::from(overlay.is_some_and(|overlay| !overlay.is_empty()));
         if requested > current {
@@ -98,7 +98,7 @@ impl State {
 }
 
 impl Shared {
-    /// Answers a query, including the changes of the transaction that reads.
+    /// Executes a query. `overlay` has the uncommitted changes of the reading transaction.
     pub(crate) fn range(
         self: &Arc<Self>,
         query: &RangeQuery,
@@ -113,7 +113,7 @@ impl Shared {
         Ok(RangeResult { revision, records, count, more })
     }
 
-    /// The same without reading the records. Those in `overlay` can be read once it is committed.
+    /// Like [`range`](Self::range), but does not read the records. Records that are in `overlay` can be read once the transaction has committed.
     pub(crate) fn select(
         self: &Arc<Self>,
         query: &RangeQuery,
@@ -128,8 +128,7 @@ impl Shared {
         Ok(Selected { revision, records, count, more })
     }
 
-    /// Returns the current revision, the versions that answer a query, and their rows. All are taken under one lock, so
-    /// a later compaction changes none of them.
+    /// Returns the current revision, the versions that match a query, and the handle to their rows. All are obtained under one lock, so a later compaction changes none of them.
     fn pick(
         self: &Arc<Self>,
         query: &RangeQuery,
@@ -142,14 +141,14 @@ impl Shared {
             None => IndexMatches::Snapshot(state.index.clone(), Arc::clone(&state.page_counts)),
         };
         let rows =
-            Rows { shared: Arc::clone(self), retired: state.retired.clone(), hot: Arc::clone(&state.hot) };
+            Rows { shared: Arc::clone(self), retained_view: state.retained_view.clone(), record_cache: Arc::clone(&state.record_cache) };
         drop(state);
         let mut selection = match found {
             IndexMatches::Selection(selection) => selection,
             IndexMatches::Snapshot(index, page_counts) => {
                 let source = Source::new(&index, current, at, overlay);
                 let selection = if at < current && query.limit > 0 {
-                    let count = page_counts.count(&index, &query.range, at, query.most());
+                    let count = page_counts.count(&index, &query.range, at, query.max_records());
                     source.select_counted(query, count as i64, usize::MAX)
                 } else {
                     source.select(query, usize::MAX)

@@ -55,8 +55,7 @@ pub(crate) struct Header<'a> {
     pub(crate) lease: i64,
 }
 
-/// Whether a row has no key. A restore that raises the revision leaves one such row, as etcd's does. Only the
-/// hash includes it.
+/// Whether a row is a bump row, which has no key. A restore that raises the revision writes one, as etcd's restore does. Reads and watches skip it, and the hash includes it.
 pub(crate) fn is_bump(tombstone: bool, record: &[u8]) -> bool {
     !tombstone && record.is_empty()
 }
@@ -66,8 +65,7 @@ pub(crate) fn is_bump(tombstone: bool, record: &[u8]) -> bool {
 pub(crate) struct Malformed;
 
 impl<'a> Header<'a> {
-    /// Reads the key and the numbers and skips the value. Unknown fields are an error, since no version
-    /// writes any.
+    /// Reads the key and the numbers and skips the value. Unknown fields are an error, since no release of etcd or Cairn writes any.
     pub(crate) fn parse(mut bytes: &'a [u8]) -> Result<Header<'a>, Malformed> {
         let mut header = Header::default();
         while let Some((&tag, rest)) = bytes.split_first() {
@@ -111,7 +109,7 @@ pub(crate) fn encode(header: &Header<'_>, value: &[u8]) -> Bytes {
     Bytes::from(out)
 }
 
-/// Encodes a record without its value at the end of `out`, for answers without values.
+/// Encodes a record without its value at the end of `out`, for responses without values.
 pub(crate) fn encode_into(out: &mut impl bytes::BufMut, header: &Header<'_>) {
     put_record(out, header, &[]);
 }
@@ -159,7 +157,7 @@ fn put_number(out: &mut impl bytes::BufMut, tag: u8, number: i64) {
     }
 }
 
-/// With prost's decoder, [`Header::parse`] needs 12% more instructions for a typical record, and [`value_of`] 23%.
+/// Decodes a varint and advances `bytes`. It is written by hand because with prost's decoder, [`Header::parse`] needs 12% more instructions for a typical record, and [`value_of`] 23% more.
 fn take_varint(bytes: &mut &[u8]) -> Result<u64, Malformed> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {
@@ -186,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bytes_are_those_of_a_protobuf_library() {
+    fn record_encoding_matches_prost() {
         let numbers = [0, 1, 127, 128, 16_383, 16_384, 1 << 35, i64::MAX, -1, i64::MIN];
         for (i, &n) in numbers.iter().enumerate() {
             let m = numbers[(i + 3) % numbers.len()];
@@ -211,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_records_are_refused() {
+    fn truncated_records_are_refused() {
         let header = Header { key: b"key", create_revision: 300, mod_revision: 300, version: 1, lease: 9 };
         let bytes = encode(&header, b"value");
         let whole_fields = [0, 5, 8, 11, 13, 20, 22];

@@ -31,13 +31,13 @@ pub struct PastEvents {
 /// filter.
 const ROWS_PER_CALL: usize = 4_096;
 
-/// The same in bytes: rows that the filter refuses are read too, except for their long values.
+/// Maximum number of bytes that one call reads, rounded up to a whole revision. Rows that the filter rejects count too, except for their long values, which are not read.
 const BYTES_PER_CALL: usize = 4 << 20;
 
-/// The memory of a listed event beside its record: the event, its copy in a delivery, and its encoding.
+/// The memory that a listed event needs in addition to its record: the event, its copy in a watcher's queue, and its encoding.
 const EVENT_BYTES: usize = 2 * size_of::<Event>() + 32;
 
-/// The memory of a packed deletion beside its record: its offset, and its part of a block.
+/// The memory that a packed deletion needs in addition to its record: its offset, and its share of a block's header.
 const PACKED_BYTES: usize = 8;
 
 impl Store {
@@ -102,7 +102,7 @@ impl Store {
         piece.finish().map(Some)
     }
 
-    /// The rows of a revision, and the memory of those of its events that pass the filter. This reads no long value.
+    /// Returns the number of rows in a revision ([`Cost::keys`]), and the memory that its events need if they pass the filter ([`Cost::memory`]). Reads no long value.
     ///
     /// # Errors
     /// As for [`Store::history`].
@@ -135,8 +135,7 @@ impl Store {
         Ok((state.current, self.shared.backend.view()?))
     }
 
-    /// The state, if it has all revisions from `from` on. A later compaction removes nothing from a view that is taken under
-    /// this lock.
+    /// Locks the state for reading, or fails if revision `from` is compacted. A later compaction removes nothing from a view that is opened under this lock.
     fn state_from(&self, from: i64) -> Result<RwLockReadGuard<'_, State>, ReadError> {
         let state = self.shared.state.read();
         if from < state.compact {
@@ -171,31 +170,32 @@ impl Store {
     }
 }
 
+/// Collects the events of one call, row by row, and ends at a revision boundary once a limit is reached.
 #[derive(Default)]
 struct Piece {
     /// The events of complete revisions.
-    whole: Events,
-    /// Those of the revision that is being read.
+    complete_events: Events,
+    /// The events of the revision that is being read.
     events: Events,
-    /// The deletions after `events`.
+    /// The run of deletions that follows `events` and is still being collected.
     deletions: Packer,
     chunks: Chunks,
     bytes: usize,
     rows: usize,
-    /// The bytes of all these rows.
+    /// The bytes of all rows that were read, whether or not they passed the filter. `bytes` counts only the records of the events.
     read: usize,
     max_bytes: usize,
-    /// The memory of all events, and the limit at which a revision is abandoned.
+    /// The memory that the events need so far. If it exceeds `max_memory`, the revision that is being read is dropped.
     memory: usize,
     max_memory: Option<usize>,
-    /// The last row.
+    /// The revision of the last row that was read.
     last: Revision,
     next: i64,
     malformed: bool,
 }
 
 impl Piece {
-    /// Stops at half of `max_memory`, so that a revision is seldom begun in vain.
+    /// A piece whose events need at most `max_memory`. It begins no new revision beyond half of that, so that a partly read revision seldom has to be dropped.
     fn short(max_memory: usize) -> Piece {
         Piece { max_bytes: max_memory / 2, max_memory: Some(max_memory), ..Piece::default() }
     }
@@ -205,10 +205,10 @@ impl Piece {
             return Err(malformed_row(self.last));
         }
         self.close_revision();
-        Ok(PastEvents { events: self.whole, next: self.next })
+        Ok(PastEvents { events: self.complete_events, next: self.next })
     }
 
-    /// Takes a row, which has no record if the filter has refused it.
+    /// Adds one row, and breaks when the piece is complete. `record` is `None` if the filter has already rejected the row.
     fn row(
         &mut self,
         at: Revision,
@@ -234,6 +234,7 @@ impl Piece {
         if self.malformed { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
+    /// Whether a piece with a memory limit has passed a hard limit, so that its last revision must be dropped.
     fn is_exceeded(&self) -> bool {
         let is_long = self.rows > 2 * ROWS_PER_CALL || self.read > 2 * BYTES_PER_CALL;
         self.max_memory.is_some_and(|max_memory| self.memory > max_memory || is_long)
@@ -241,7 +242,7 @@ impl Piece {
 
     fn close_revision(&mut self) {
         self.deletions.finish(&mut self.events);
-        self.whole.append(&mut self.events);
+        self.complete_events.append(&mut self.events);
     }
 
     fn add(

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_order_of_time_is_the_order_of_bytes() {
+    fn row_keys_sort_like_their_revisions() {
         let mains = [0, 1, 255, 256, 1 << 32, i64::MAX];
         let all: Vec<Revision> =
             mains.iter().flat_map(|&main| [0, 1, 256].map(|sub| Revision { main, sub })).collect();

@@ -1,8 +1,6 @@
 //! Sorts rows by key, in less memory than the index that is built from them.
 //!
-//! Rows are read by revision. Each batch is sorted and kept as a [`Run`]: keys in order, each without the
-//! prefix that it shares with the previous one, and numbers as varints, some 25 bytes a row. [`merge`] then
-//! merges all runs, and frees the part that it has read while the index grows.
+//! Rows are read by revision. Each batch is sorted and kept as a [`Run`]: keys in order, each without the prefix that it shares with the previous one, and numbers as varints, some 25 bytes a row. [`merge`] then merges all runs, and frees each chunk of a run once it is read, while the index grows.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -17,8 +15,7 @@ use crate::history::Version;
 const BATCH: usize = 1 << 17;
 const BATCH_BYTES: usize = 32 << 20;
 
-/// Size of a run's chunks, in bytes. A chunk is freed as soon as it was read. Larger ones would share the allocator's pages with
-/// the rest of their run, so the index could not reuse their memory.
+/// Size of a run's chunks, in bytes. A chunk is freed as soon as it was read. Larger chunks would share the allocator's pages with the rest of their run, so the index could not reuse their memory.
 const CHUNK: usize = 8 << 10;
 
 /// The most bytes of a row without its key: eight varints.
@@ -49,8 +46,7 @@ impl Batch {
         self.rows.len() >= BATCH || self.keys.len() >= BATCH_BYTES
     }
 
-    /// Takes out the rows, sorted by key and then by revision. Keys are first compared by the eight bytes
-    /// behind the prefix that all share, and completely only if these are equal.
+    /// Empties the batch into a run, sorted by key and then by revision. Keys are first compared by the eight bytes after the prefix that all share, and completely only if these are equal.
     pub(crate) fn sort(&mut self) -> Run {
         let prefix = self.common_prefix();
         let mut order: Vec<(u64, u32)> =
@@ -106,7 +102,7 @@ fn head(key: &[u8]) -> u64 {
 /// Rows sorted by key.
 #[derive(Default)]
 pub(crate) struct Run {
-    /// What all keys begin with.
+    /// The common prefix of all keys in the run.
     prefix: Vec<u8>,
     /// For each row the length of the prefix shared with the previous key, the rest of the key, and the
     /// version.
@@ -145,13 +141,13 @@ struct Cursor {
     chunk: Vec<u8>,
     at: usize,
     key: Vec<u8>,
-    /// The first bytes of the key behind what the keys of all runs begin with. Most comparisons need no more.
+    /// The first eight bytes of the key after the prefix that all runs share, as a number. It decides most comparisons.
     head: u64,
     version: Version,
 }
 
 impl Cursor {
-    /// Reads the next row; false after the last. All keys begin with the same `prefix` bytes.
+    /// Reads the next row; false after the last. `prefix` is the length of the prefix that all keys share.
     fn advance(&mut self, prefix: usize) -> bool {
         while self.at == self.chunk.len() {
             let Some(next) = self.chunks.next() else { return false };

@@ -1,4 +1,6 @@
-//! Selects the versions that answer a query, by the index alone.
+//! Selects the versions that match a query, using only the index.
+//!
+//! A selection can have a *budget* of keys to visit, and gives up if it exceeds that. The caller first tries a small budget under the store's lock, and repeats a longer selection on a snapshot of the index.
 
 use std::ops::ControlFlow;
 
@@ -7,7 +9,7 @@ use api::key_range::KeyRange;
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
 
-use crate::best::Best;
+use crate::top_k::TopK;
 use crate::chunks::Chunks;
 use crate::event::Event;
 use crate::history::Version;
@@ -25,13 +27,13 @@ pub(crate) struct Source<'a> {
     at: i64,
 }
 
-/// The number of keys that counts as one node in a budget.
+/// Budgets count keys, but [`Index::count`] counts nodes. One node is charged as this many keys.
 const KEYS_PER_NODE: usize = 8;
 
-/// A list without values that has more bytes becomes a [`KeyList`].
+/// A keys-only result is copied up to this many bytes. A longer result becomes a [`KeyList`].
 const COPIED_BYTES: usize = 128 << 10;
 
-/// The answer to a query before its records are read.
+/// The result of a query before its records are read.
 pub(crate) struct Selection {
     /// The number of keys in the range, before filters and limit.
     pub(crate) count: i64,
@@ -51,7 +53,7 @@ pub(crate) enum Pick {
     Keys(Box<KeyList>),
 }
 
-/// The list of a single key needs no allocation.
+/// The records to read from the backend. The list of a single key needs no allocation.
 pub(crate) type StoredList = SmallVec<[Stored; 1]>;
 
 /// The revision and the length of a stored record.
@@ -98,16 +100,17 @@ impl<'a> Source<'a> {
         budget: usize,
         visit: &mut impl FnMut(&[u8], &Version) -> ControlFlow<()>,
     ) -> bool {
-        let own = self.overlay.map(|overlay| overlay.latest_in(range)).unwrap_or_default();
-        let mut own = direction.order(own.into_iter());
-        let mut next_own = own.next();
-        let mut own_before = |key: Option<&[u8]>,
+        let own_changes = self.overlay.map(|overlay| overlay.latest_in(range)).unwrap_or_default();
+        let mut own_changes = direction.order(own_changes.into_iter());
+        // The closure merges the transaction's changes into the walk. It visits those up to `key` (all that are left for `None`), and returns whether one of them replaces `key` itself.
+        let mut next_own = own_changes.next();
+        let mut visit_own_changes_up_to = |key: Option<&[u8]>,
                               visit: &mut dyn FnMut(&[u8], &Version) -> ControlFlow<()>|
          -> ControlFlow<(), bool> {
             while let Some(event) =
                 next_own.filter(|event| key.is_none_or(|key| !direction.is_after(&event.key, key)))
             {
-                next_own = own.next();
+                next_own = own_changes.next();
                 if !event.tombstone {
                     visit(&event.key, &event.version())?;
                 }
@@ -117,15 +120,15 @@ impl<'a> Source<'a> {
             }
             ControlFlow::Continue(false)
         };
-        let mut looked_at = 0;
-        let mut broken = false;
+        let mut visited = 0;
+        let mut was_stopped = false;
         self.index.walk_existing(range, self.at, direction, |key, history| {
-            looked_at += 1;
-            if looked_at > budget {
+            visited += 1;
+            if visited > budget {
                 return ControlFlow::Break(());
             }
             let mut step = || {
-                let hidden = own_before(Some(key), visit)?
+                let hidden = visit_own_changes_up_to(Some(key), visit)?
                     || self.overlay.is_some_and(|overlay| overlay.packed_deletion(key).is_some());
                 match history.visible(self.at) {
                     Some(version) if !hidden => visit(key, version),
@@ -133,14 +136,14 @@ impl<'a> Source<'a> {
                 }
             };
             let flow = step();
-            broken |= flow.is_break();
+            was_stopped |= flow.is_break();
             flow
         });
-        if looked_at > budget {
+        if visited > budget {
             return false;
         }
-        if !broken {
-            _ = own_before(None, visit);
+        if !was_stopped {
+            _ = visit_own_changes_up_to(None, visit);
         }
         true
     }
@@ -156,12 +159,12 @@ impl<'a> Source<'a> {
             return self.visit_bounded(range, Direction::Ascending, budget, &mut visit).then_some(count);
         }
         let base = self.index.count(range, self.at, budget / KEYS_PER_NODE)? as i64;
-        let own = self.overlay.map(|overlay| overlay.latest_in(range)).unwrap_or_default();
+        let own_changes = self.overlay.map(|overlay| overlay.latest_in(range)).unwrap_or_default();
         let change = |event: &&Event| {
             let was = self.index.get(&event.key).is_some_and(|history| history.is_live());
             i64::from(!event.tombstone) - i64::from(was)
         };
-        Some(base + own.iter().map(change).sum::<i64>())
+        Some(base + own_changes.iter().map(change).sum::<i64>())
     }
 
     /// The number of keys that exist in the range of a query and pass its filters.
@@ -177,7 +180,7 @@ impl<'a> Source<'a> {
         count
     }
 
-    /// Selects the answer to a query; `None` if this takes visiting more than `budget` keys.
+    /// Selects the result of a query; `None` if that requires visiting more than `budget` keys.
     pub(crate) fn select(&self, query: &RangeQuery, budget: usize) -> Option<Selection> {
         if let KeyRange::Key(key) = &query.range {
             return Some(self.select_one(query, key));
@@ -185,23 +188,23 @@ impl<'a> Source<'a> {
         self.select_counted(query, self.count(&query.range, budget)?, budget)
     }
 
-    /// The same for a range that is known to have `count` keys.
+    /// Like [`select`](Self::select), for a range that is known to have `count` keys.
     pub(crate) fn select_counted(&self, query: &RangeQuery, count: i64, budget: usize) -> Option<Selection> {
         if query.count_only || count == 0 {
             return Some(Selection { count, more: false, by_value: false, pick: Pick::Records(Vec::new()) });
         }
-        let enough = query.keys_to_visit();
-        if (count as u64).min(enough as u64) > budget as u64 {
+        let max_visited = query.keys_to_visit();
+        if (count as u64).min(max_visited as u64) > budget as u64 {
             return None;
         }
         let by_value = query.target() == SortTarget::Value;
         let (pick, more) = if by_value {
             self.in_key_order(query, KeyOrder { limit: usize::MAX, ..KeyOrder::default() }, budget)?
         } else if query.target() == SortTarget::Key {
-            // A `KeyList` ascends through the index, which lacks the changes of a transaction. Other keys are copied.
-            let room = if self.overlay.is_none() && query.is_key_order() { COPIED_BYTES } else { usize::MAX };
+            // A `KeyList` can only walk the index in ascending order, and does not see a transaction's own changes. In all other cases the keys are copied, however many they are.
+            let max_copied_bytes = if self.overlay.is_none() && query.is_key_order() { COPIED_BYTES } else { usize::MAX };
             let picker =
-                KeyOrder { keys_only: query.keys_only, limit: query.most(), room, ..KeyOrder::default() };
+                KeyOrder { keys_only: query.keys_only, limit: query.max_records(), max_copied_bytes, ..KeyOrder::default() };
             self.in_key_order(query, picker, budget)?
         } else {
             self.sorted(query, budget)?
@@ -237,10 +240,10 @@ impl<'a> Source<'a> {
         done.then(|| picker.finish(self, query))
     }
 
-    /// Selects records in the order of a number in the index.
+    /// Selects records sorted by their version, create revision or mod revision.
     fn sorted(&self, query: &RangeQuery, budget: usize) -> Option<(Pick, bool)> {
         let sign = if query.order() == SortOrder::Descend { -1 } else { 1 };
-        let mut best = Best::new(query.most(), |a: &Ranked, b: &Ranked| a.rank.cmp(&b.rank));
+        let mut top_k = TopK::new(query.max_records(), |a: &Ranked, b: &Ranked| a.rank.cmp(&b.rank));
         let done = self.visit_bounded(&query.range, query.direction(), budget, &mut |key, version| {
             if passes(query, version) {
                 let number = match query.target() {
@@ -250,11 +253,11 @@ impl<'a> Source<'a> {
                     SortTarget::Mod => version.main,
                 };
                 let key = if query.keys_only { key.into() } else { Box::default() };
-                best.push(Ranked { rank: sign * number, version: *version, key });
+                top_k.push(Ranked { rank: sign * number, version: *version, key });
             }
             ControlFlow::Continue(())
         });
-        let (items, more) = done.then(|| best.finish())?;
+        let (items, more) = done.then(|| top_k.finish())?;
         let mut chunks = Chunks::default();
         let pick = match query.keys_only {
             true => Pick::Records(
@@ -280,9 +283,9 @@ struct KeyOrder {
     stored: Vec<Stored>,
     records: Records,
     chunks: Chunks,
-    /// The bytes of records without values so far, and the most that are copied.
+    /// The total length of the keys-only records so far. They are copied into `records` only while it is at most `max_copied_bytes`.
     bytes: usize,
-    room: usize,
+    max_copied_bytes: usize,
     lengths: Vec<u32>,
     starts: Vec<Bytes>,
     more: bool,
@@ -301,7 +304,7 @@ impl KeyOrder {
             let length = record::encoded_len(&header(key, version), &[]);
             self.lengths.push(length as u32);
             self.bytes += length;
-            if self.bytes <= self.room {
+            if self.bytes <= self.max_copied_bytes {
                 self.records.push(key_record(&mut self.chunks, key, version));
             }
         } else {
@@ -313,7 +316,7 @@ impl KeyOrder {
     fn finish(self, source: &Source<'_>, query: &RangeQuery) -> (Pick, bool) {
         let pick = if !self.keys_only {
             Pick::Stored(self.stored.into())
-        } else if self.bytes <= self.room {
+        } else if self.bytes <= self.max_copied_bytes {
             Pick::Records(self.records)
         } else {
             let (index, at, query) = (source.index.clone(), source.at, query.clone());

@@ -1,4 +1,4 @@
-//! How many keys and versions something has, and their bytes.
+//! Sums over keys and their versions, which the index keeps for every subtree.
 
 use std::iter::Sum;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
@@ -12,19 +12,19 @@ pub struct Sizes {
     pub bytes: u64,
     /// All versions that are not compacted: the latest, older ones and deletions.
     pub versions: u64,
-    /// The bytes of their records.
+    /// The bytes of the records of all these versions.
     pub version_bytes: u64,
     /// The bytes of the last tombstone of each key that is deleted now. That is about the length of its name.
     pub deleted_bytes: u64,
 }
 
 impl Sizes {
-    /// The versions that no read of the present needs.
+    /// The number of versions that a read at the current revision cannot see, including tombstones.
     pub fn old_versions(&self) -> u64 {
         self.versions - self.keys
     }
 
-    /// The bytes of their records.
+    /// The bytes of the records of the [old versions](Self::old_versions).
     pub fn old_bytes(&self) -> u64 {
         self.version_bytes - self.bytes
     }

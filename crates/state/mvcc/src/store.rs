@@ -10,9 +10,9 @@ use crate::compaction::Sweep;
 use crate::error::ReadError;
 use crate::hash::HashKv;
 use crate::history::KeyInfo;
-use crate::hot::HotRecords;
+use crate::record_cache::RecordCache;
 use crate::index::Index;
-use crate::list::Retired;
+use crate::list::RetainedView;
 use crate::open::{self, IndexedRows, Opened};
 use crate::page_counts::PageCounts;
 use crate::revision::Revision;
@@ -34,7 +34,7 @@ pub struct Writer {
 pub(crate) struct Shared {
     pub(crate) backend: Backend,
     pub(crate) state: RwLock<State>,
-    /// Held while a long transaction enters the index. Readers of the index's sums lock it before `state`.
+    /// Held while a long transaction is added to the index in several steps. Readers that need the index's sums to match a complete revision lock it before `state`.
     pub(crate) long_commit: Mutex<()>,
     pub(crate) sweep: Mutex<Sweep>,
     /// The hashes taken before the latest compactions, ascending by revision.
@@ -49,16 +49,16 @@ pub(crate) struct Shared {
 pub(crate) struct State {
     pub(crate) index: Index,
     pub(crate) current: i64,
-    /// Whether `index` has a part of the versions of the next revision.
+    /// Whether a commit is in progress, so that `index` may have some versions of the next revision.
     pub(crate) is_committing: bool,
     pub(crate) compact: i64,
-    /// The last row without a key.
+    /// The revision of the last bump row.
     pub(crate) bump: Option<Revision>,
-    /// Shared with the lists that were selected since the last compaction.
-    pub(crate) retired: Retired,
-    /// Records of this state's rows.
-    pub(crate) hot: Arc<HotRecords>,
-    /// Counts at this state's earlier revisions.
+    /// The slot in which the next compaction saves a view, for the lists that were selected since the last compaction.
+    pub(crate) retained_view: RetainedView,
+    /// The cache of records for reads of single keys.
+    pub(crate) record_cache: Arc<RecordCache>,
+    /// The cached counts of paginated lists at past revisions.
     pub(crate) page_counts: Arc<PageCounts>,
 }
 
@@ -82,7 +82,7 @@ impl Store {
         IndexedRows { index: state.index.clone(), newest: state.current, bump: state.bump }
     }
 
-    /// As [`Store::open`] without reading the rows. The backend must have exactly `rows`, and a row without a key at `bumped_to`.
+    /// Like [`Store::open`], but uses the index in `rows` instead of reading the rows. The backend must have exactly the indexed rows, plus a bump row at `bumped_to` if that is given.
     ///
     /// # Errors
     /// When the backend cannot be read.
@@ -109,9 +109,9 @@ impl Store {
         (Store { shared: Arc::clone(&shared) }, Writer { shared, current })
     }
 
-    /// Gives reads of single keys a cache of so many bytes. There is none at first.
+    /// Sets the capacity of the cache for reads of single keys, in bytes. A new store has no cache.
     pub fn set_record_cache(&self, bytes: usize) {
-        self.shared.state.write().hot = Arc::new(HotRecords::new(bytes));
+        self.shared.state.write().record_cache = Arc::new(RecordCache::new(bytes));
     }
 
     /// The revision of the latest transaction that wrote something.
@@ -124,7 +124,7 @@ impl Store {
         self.shared.state.read().compact
     }
 
-    /// What the keys of a range and their versions take.
+    /// The numbers and sizes of the keys and versions in a range.
     pub fn sizes(&self, range: &KeyRange) -> Sizes {
         self.shared.state.read().index.sizes(range)
     }
@@ -142,7 +142,7 @@ impl Store {
     }
 }
 
-/// The state of another member, complete on disk and with its index.
+/// A snapshot from another member that is ready for [`Writer::install`]: it is complete on disk, and its index is built.
 pub struct Prepared<'a> {
     incoming: Incoming<'a>,
     state: State,
@@ -192,13 +192,13 @@ impl Writer {
         self.current = state.current;
         let old = {
             let mut shown = self.shared.state.write();
-            shown.retired.retire(&self.shared.backend);
+            shown.retained_view.retain_view(&self.shared.backend);
             installed.publish();
-            state.hot = Arc::new(HotRecords::new(shown.hot.capacity()));
+            state.record_cache = Arc::new(RecordCache::new(shown.record_cache.capacity()));
             std::mem::replace(&mut *shown, state)
         };
         *old_sweep = sweep;
-        // These are hashes of the old state, which may have been damaged.
+        // The kept hashes describe the old state, which may have been corrupt.
         self.shared.compacted_hashes.lock().clear();
         // Freeing a large index takes long, so no lock is held meanwhile.
         drop(old_sweep);

@@ -1,4 +1,4 @@
-//! Write transactions.
+//! Write transactions. A transaction collects its changes in an overlay. Its commit inserts the rows, adds the versions to the index, and publishes the new revision last.
 
 use std::cell::OnceCell;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use api::key_range::KeyRange;
 use bytes::Bytes;
 use parking_lot::RwLockWriteGuard;
 
-use crate::deleted_keys::Origin;
+use crate::deleted_keys::IndexSource;
 use crate::deletions::Packer;
 use crate::error::{ReadError, missing_row};
 use crate::event::Event;
@@ -24,9 +24,9 @@ use crate::store::Writer;
 /// The result of a transaction.
 #[derive(Clone, Debug)]
 pub struct Committed {
-    /// Its revision, which is the current one now.
+    /// The transaction's revision, which is now the current one.
     pub revision: i64,
-    /// Its changes in order; the position of a change is its sub revision.
+    /// The transaction's changes in order; the position of a change is its sub revision.
     pub events: Events,
 }
 
@@ -34,14 +34,14 @@ pub struct Committed {
 pub struct WriteTxn<'a> {
     writer: &'a mut Writer,
     overlay: Overlay,
-    /// Set once deleted keys are left in the index.
-    origin: OnceCell<Arc<Origin>>,
+    /// The index snapshot from which the keys of long deletions are read on demand. Set once the deleted keys exceed [`COPIED_KEY_BYTES`].
+    index_source: OnceCell<Arc<IndexSource>>,
 }
 
 impl Writer {
     /// Begins a transaction.
     pub fn begin(&mut self) -> WriteTxn<'_> {
-        WriteTxn { writer: self, overlay: Overlay::default(), origin: OnceCell::new() }
+        WriteTxn { writer: self, overlay: Overlay::default(), index_source: OnceCell::new() }
     }
 
     /// The revision of the latest transaction that wrote something.
@@ -50,13 +50,13 @@ impl Writer {
     }
 }
 
-/// The changes that enter the index under one lock, so that readers never wait for more.
+/// How many changes a commit adds to the index before it lets waiting readers have the lock.
 const CHANGES_PER_STEP: usize = 256;
 
-/// The changes after which the snapshot of a long deletion is replaced. Until then the nodes that they change exist twice.
+/// How many changes a commit adds before it refreshes the snapshot in [`WriteTxn::index_source`]. Until the refresh, every changed node exists twice.
 const CHANGES_PER_SNAPSHOT: usize = 4_096;
 
-/// The bytes of deleted keys that a transaction copies. Further ones are read from the index when they are needed.
+/// The bytes of deleted keys that a transaction copies. Further keys are read from the index when they are needed.
 const COPIED_KEY_BYTES: usize = 4 << 20;
 
 impl WriteTxn<'_> {
@@ -175,8 +175,7 @@ impl WriteTxn<'_> {
         });
     }
 
-    /// Deletes the keys that `find` passes to its second argument, and returns their number. It passes a lease if only the
-    /// keys of that lease are deleted.
+    /// Deletes the keys that `find` reports, and returns their number. `find` gets the transaction and a callback, which it calls for each key. It also passes the key's lease if the deletion selects keys by lease and not by range.
     fn delete_all(&mut self, find: impl FnOnce(&Self, &mut dyn FnMut(&[u8], Option<i64>))) -> usize {
         let (mut events, mut packer, mut at) = (Events::default(), Packer::default(), self.next_change());
         let copied: usize = self.overlay.changes().packed().map(|deletions| deletions.rows.kept()).sum();
@@ -185,8 +184,8 @@ impl WriteTxn<'_> {
                 && copied + keys.kept() > COPIED_KEY_BYTES
             {
                 let snapshot = || self.writer.shared.state.read().index.clone();
-                let origin = self.origin.get_or_init(|| Arc::new(Origin::new(at.main, snapshot())));
-                keys.drop_last_block(origin, lease);
+                let index_source = self.index_source.get_or_init(|| Arc::new(IndexSource::new(at.main, snapshot())));
+                keys.drop_last_block(index_source, lease);
             }
             at.sub += 1;
         });
@@ -216,17 +215,17 @@ impl WriteTxn<'_> {
         state.is_committing = true;
         for at in 0..count {
             if at > 0 && at % CHANGES_PER_STEP == 0 {
-                // Readers are at the revision before, and ignore the new versions.
+                // Lets waiting readers in. They read at the previous revision, and ignore the new versions.
                 RwLockWriteGuard::bump(&mut state);
             }
-            if let Some(origin) = self.origin.get().filter(|_| at % CHANGES_PER_SNAPSHOT == 0) {
-                origin.advance(&state.index, false);
+            if let Some(index_source) = self.index_source.get().filter(|_| at % CHANGES_PER_SNAPSHOT == 0) {
+                index_source.advance(&state.index, false);
             }
             state.index.push(&events.key(at), events.version(at));
         }
-        if let Some(origin) = self.origin.get() {
-            // Before the revision can be compacted.
-            origin.advance(&state.index, true);
+        if let Some(index_source) = self.index_source.get() {
+            // The final snapshot is taken before the revision is published, so no compaction can have removed the deleted keys from it.
+            index_source.advance(&state.index, true);
         }
         (state.current, state.is_committing) = (revision, false);
         self.writer.current = revision;

@@ -51,7 +51,7 @@ fn the_hashes_of_the_last_ten_compactions_are_kept() {
 
 /// Every revision is hashed after every step. A second store has the same history, and one more key from its first revision on.
 #[test]
-fn hashes_of_one_history_never_contradict_each_other_whenever_they_are_taken() {
+fn hashes_of_one_history_never_contradict_each_other() {
     let mut changed_hashes = 0;
     for seed in 0..40 {
         let mut random = testkit::Random::new(seed);

@@ -6,10 +6,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::note::{RESOLUTION, Span};
+use crate::sample::{RESOLUTION, Span};
 
-/// A step of the clock makes times unreliable up to so many seconds away from it.
-const REACH: i64 = 3_600;
+/// A step of the clock makes times unreliable up to this many seconds away from it.
+const MAX_UNRELIABLE_SECONDS: i64 = 3_600;
 
 /// Consecutive seconds whose states are known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -21,11 +21,11 @@ pub struct Period {
     last: u64,
     from: i64,
     until: i64,
-    /// See [`Span::is_inferred`].
+    /// Whether the period was inferred and not observed: see [`Span::is_inferred`].
     is_inferred: bool,
 }
 
-/// A manifest has hundreds of periods, so it stores them without field names.
+/// The serialized form of a [`Period`]. A backup's manifest has hundreds of them, so they are stored without field names.
 type Encoded = (u64, u64, i64, i64, bool);
 
 impl From<Encoded> for Period {
@@ -47,20 +47,20 @@ impl From<Span> for Period {
 }
 
 impl Period {
-    /// Its first entry, its first second and the second after it, if a member has observed them.
+    /// If the period was observed, returns its first Raft index, its first second, and the second after its end.
     pub fn observed(self) -> Option<(u64, i64, i64)> {
         (!self.is_inferred).then_some((self.first, self.from, self.until + 1))
     }
 }
 
-/// Joins consecutive spans. The first state after a break stays apart, since it may be much older than the break.
+/// Joins consecutive spans into periods. The first span after a break stays a period of its own, since its state may be much older than the break.
 pub fn periods(spans: impl IntoIterator<Item = Span>) -> Vec<Period> {
     let mut periods = Vec::new();
     spans.into_iter().for_each(|span| add_span(&mut periods, span));
     periods
 }
 
-/// One step of [`periods`].
+/// Appends a span to `periods`, joining it with the last period where [`periods`] would.
 pub(crate) fn add_span(periods: &mut Vec<Period>, span: Span) {
     let next = Period::from(span);
     let continues = |last: &Period, next: &Period| {
@@ -74,14 +74,14 @@ pub(crate) fn add_span(periods: &mut Vec<Period>, span: Span) {
     }
 }
 
-/// Periods in which the clock neither went back nor jumped far ahead.
+/// A sequence of periods, in log order, during which the clock neither went back nor jumped far ahead.
 #[derive(Debug)]
 struct Run {
     periods: Vec<Period>,
     from: i64,
     until: i64,
     last: u64,
-    /// The seconds before and after each break between the periods.
+    /// For each break between the periods, the last second before it and the first second after it.
     breaks: Vec<(i64, i64)>,
 }
 
@@ -92,7 +92,7 @@ impl Run {
             let Period { first, last, from, until, .. } = period;
             let is_continued = |run: &&mut Run| {
                 let goes_back = first > run.last && from < run.until - RESOLUTION || until < run.from;
-                !goes_back && from <= run.until + REACH
+                !goes_back && from <= run.until + MAX_UNRELIABLE_SECONDS
             };
             match runs.last_mut().filter(is_continued) {
                 Some(run) => {
@@ -109,11 +109,11 @@ impl Run {
     }
 }
 
-/// The unreliable times that follow from the run at `earlier` and the one at `later`.
+/// The run at position `later` begins at a time before the end of the run at `earlier`, so the clock went back between them. Returns the range of times that this makes unreliable, if the step is larger than [`RESOLUTION`].
 fn contradiction(runs: &[Run], earlier: usize, later: usize, now: i64) -> Option<(i64, i64)> {
     let (before, after) = (&runs[earlier], &runs[later]);
-    if before.from - after.until > REACH {
-        // Either the earlier times are in the future, or the later ones were in the past.
+    if before.from - after.until > MAX_UNRELIABLE_SECONDS {
+        // The runs are far apart, so one of them is wrong as a whole. That is the earlier run if its times are still in the future, and otherwise the later run.
         return Some(if before.until > now {
             (before.from, before.until)
         } else {
@@ -125,8 +125,7 @@ fn contradiction(runs: &[Run], earlier: usize, later: usize, now: i64) -> Option
     if step <= RESOLUTION {
         return None;
     }
-    // A clock that was ahead has jumped forward before the step, and one that was behind jumps forward after it. The
-    // seconds that such a jump skips did have writes.
+    // A clock that was ahead has jumped forward before the step back, and a clock that was behind jumps forward after it. If there is such a jump, the unreliable range extends to it, since the seconds that it skipped did have writes.
     let is_jump = |(from, to): &(i64, i64)| to - from >= step - RESOLUTION;
     let into_before = earlier.checked_sub(1).map(|at| (runs[at].until, before.from));
     let out_of_after = runs.get(later + 1).map(|next| (after.until, next.from));
@@ -138,13 +137,15 @@ fn contradiction(runs: &[Run], earlier: usize, later: usize, now: i64) -> Option
         (None, None) => before.from,
     };
     let until = behind_until.map_or(before.until, |(_, until)| until - 2);
-    Some((
-        from.min(back_to).max(back_to.max(before.from) - REACH) - 1,
-        until.max(before.until).min(before.until.min(after.until) + REACH) + 1,
-    ))
+    // The range covers at least the seconds that the clock has repeated, and reaches only a limited time beyond them.
+    let earliest = back_to.max(before.from) - MAX_UNRELIABLE_SECONDS;
+    let latest = before.until.min(after.until) + MAX_UNRELIABLE_SECONDS;
+    let first = from.min(back_to).max(earliest);
+    let last = until.max(before.until).min(latest);
+    Some((first - 1, last + 1))
 }
 
-/// What the clocks of one log have shown.
+/// The periods that the members' clocks have recorded for one log, and the times that are unreliable because these periods contradict each other.
 #[derive(Debug)]
 pub struct ClockHistory {
     observed: Vec<Period>,
@@ -155,7 +156,7 @@ pub struct ClockHistory {
 }
 
 impl ClockHistory {
-    /// `now` is the time by the reader's clock.
+    /// Analyzes the periods, which may be in any order. `now` is the time by the caller's clock.
     pub fn new(mut periods: Vec<Period>, now: i64) -> ClockHistory {
         periods.sort_unstable();
         periods.dedup();
@@ -174,8 +175,7 @@ impl ClockHistory {
         self.unreliable.iter().copied().find(|(from, until)| (*from..=*until).contains(&time))
     }
 
-    /// Whether an inferred span is in the past, and fits between the states before and after it. One that a jump of the clock has
-    /// caused does not.
+    /// Whether an inferred span is in the past, and fits between the states before and after it. A span that only results from a jump of the clock does not fit.
     pub fn admits(&self, span: impl Into<Period>) -> bool {
         let span: Period = span.into();
         let contradicts = |other: &Period| {

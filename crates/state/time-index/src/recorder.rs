@@ -1,20 +1,20 @@
-//! Makes the notes. Applying and Raft's ticks wait for this, so each of its operations needs constant time.
+//! Records the samples. The apply thread and Raft's ticks wait for the recorder's lock, so each operation must run in constant time.
 
-use crate::note::{Moment, Note};
+use crate::sample::{Moment, Sample};
 use crate::revisions::Revisions;
 
-/// A larger step between two readings of the clock means that the process was paused or the clock was set.
+/// A step of more seconds than this between two readings of the clock means that the process was paused or the clock was set.
 const JUMP: i64 = 5;
 
-/// For how many seconds after a [`crate::Moments::confirm`] a member counts as up to date.
+/// For how many seconds after a [`crate::TimeIndex::confirm`] a member counts as up to date.
 const CONFIRMED_FOR: i64 = 2;
 
-/// How far the notes reach.
+/// The member's current state, and how far the samples are known to be valid.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Present {
     /// The last applied entry and the revision after it.
     pub newest: (u64, i64),
-    /// The last time at which the last note was known to be current.
+    /// The last time at which the last sample was known to be current.
     pub current_at: i64,
     /// Whether the cluster may have entries that this member has not applied.
     pub is_behind: bool,
@@ -26,26 +26,26 @@ pub(crate) struct Present {
 pub(crate) struct Recorder {
     pub present: Present,
     pub revisions: Revisions,
-    /// The last note that the map has, which may have changed since, and the notes after it.
-    pub recent: Vec<Note>,
-    /// The notes that the file lacks.
-    pub unsaved: Vec<Note>,
-    /// How many notes of this process follow a time without data.
+    /// The last sample that the map has, which may have changed since, and the samples after it.
+    pub recent: Vec<Sample>,
+    /// The samples that are not written to the file yet.
+    pub unsaved: Vec<Sample>,
+    /// The number of gaps that this process has recorded.
     pub gaps: u64,
     /// The last time at which the member was known to be up to date; none if it cannot lag.
     pub confirmed_at: Option<i64>,
 }
 
 impl Recorder {
-    /// Checks a reading of the clock. Returns false if nothing may be noted with it.
+    /// Checks a reading of the clock. Returns false if no sample may be recorded with it, because the clock has jumped or the member may lag.
     pub(crate) fn read_clock(&mut self, time: i64) -> bool {
         // Two threads read the clock, so readings may arrive out of order by a second.
         let step = self.present.clock.replace(time).map_or(0, |before| time - before);
         let (is_steady, went_back) = ((-1..=JUMP).contains(&step), time < self.present.current_at - 1);
         if let Some(confirmed) = self.confirmed_at.filter(|confirmed| time > confirmed + CONFIRMED_FOR) {
-            // Entries may have been on their way since then.
-            let noted = self.recent.last().map_or(0, |last| last.moment.time);
-            self.present.current_at = self.present.current_at.min(confirmed.max(noted));
+            // The last confirmation is too old, so entries may have been in transit since then. The seconds after it are withdrawn.
+            let sampled_at = self.recent.last().map_or(0, |last| last.moment.time);
+            self.present.current_at = self.present.current_at.min(confirmed.max(sampled_at));
             self.present.is_behind = true;
             return false;
         }
@@ -53,13 +53,14 @@ impl Recorder {
         is_steady && (went_back || time >= self.present.current_at)
     }
 
+    /// Samples the newest state at `time`. An unchanged state gets a new sample only with `even_if_unchanged`.
     pub(crate) fn record(&mut self, time: i64, even_if_unchanged: bool) {
         let (index, revision) = self.present.newest;
         let moment = Moment { time, index, revision };
         match self.recent.last_mut() {
-            // The entries of the last note are still being replayed.
+            // The member is still replaying the entries up to the last sample, which is from before the restart.
             Some(last) if last.moment.index > index => return,
-            // A note that ends a gap stays as it is, since later entries of its second have a known time.
+            // Within one second, the last sample is updated in place. The exception is a sample that ends a gap: the later entries of its second have a known time, so they get a new sample.
             Some(last)
                 if last.moment.time == time
                     && self.present.current_at == time
@@ -73,17 +74,17 @@ impl Recorder {
             Some(last) if last.moment.index == index && !even_if_unchanged => {}
             _ if index == 0 => {}
             _ => {
-                let note = Note::new(moment, self.present.current_at);
-                self.recent.push(note);
-                self.unsaved.push(note);
-                self.gaps += u64::from(note.ends_gap());
+                let sample = Sample::new(moment, self.present.current_at);
+                self.recent.push(sample);
+                self.unsaved.push(sample);
+                self.gaps += u64::from(sample.ends_gap());
             }
         }
         self.present.current_at = time;
     }
 
-    /// Hands the recent notes over to the map.
-    pub(crate) fn take_recent(&mut self) -> (Vec<Note>, Present) {
+    /// Returns the recent samples for the map, and keeps only the last one.
+    pub(crate) fn take_recent(&mut self) -> (Vec<Sample>, Present) {
         let last = Vec::from_iter(self.recent.last().copied());
         (std::mem::replace(&mut self.recent, last), self.present)
     }

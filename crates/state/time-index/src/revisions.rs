@@ -1,12 +1,11 @@
-//! The revision after each of the last applied entries. An increment can end only where the revision is
-//! known, and notes are a second apart, which may be hundreds of megabytes.
+//! The revision after each of the recently applied entries. An incremental backup can end only at an entry whose revision is known. The samples alone are too coarse for that, since one second may have hundreds of megabytes of entries.
 
 use std::collections::VecDeque;
 
-/// The runs that are kept: two million entries in 768 KiB.
+/// The most runs that are kept: up to two million entries in 768 KiB.
 const RUNS: usize = 1 << 14;
 
-/// A state, and following entries that each raise the revision by at most one.
+/// Up to 128 consecutive entries, of which each after the first raises the revision by at most one.
 #[derive(Debug)]
 struct Run {
     first: u64,
@@ -39,7 +38,7 @@ impl Revisions {
                     run.last = index;
                     return;
                 }
-                // Another state has replaced the recorded ones.
+                // The index has gone back, or has another revision now, so the state was replaced and the recorded runs are invalid.
                 (None | Some(0), _) => self.0.clear(),
                 _ => {}
             }
@@ -65,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_agrees_with_a_map_and_forgets_the_oldest() {
+    fn revisions_agree_with_a_map_and_drop_the_oldest_runs() {
         let mut revisions = Revisions::default();
         let mut model = BTreeMap::new();
         let mut revision = 1;

@@ -1,40 +1,40 @@
-//! Fills the gaps in one member's map from that of another member with the same log, so that times outlive their observers.
+//! Fills the gaps in one member's map from the map of another member with the same log, so that times survive the member that observed them.
 //!
-//! A gap lies before a note: the first one, or one after an absence. What a member has observed itself never changes.
+//! A gap lies before a sample: before the first sample, or before one that follows an absence. What a member has observed itself is never changed.
 
-use crate::note::{Moment, Note, RESOLUTION};
-use crate::{Moments, file};
+use crate::sample::{Moment, Sample, RESOLUTION};
+use crate::{TimeIndex, file};
 
-impl Moments {
-    /// The notes that date the entries after `index`, for [`Moments::inherit`]. The last one ends what is known.
+impl TimeIndex {
+    /// Encodes the samples that date the entries after `index`, for another member's [`TimeIndex::inherit`]. A final sentinel sample marks the time up to which this member's knowledge reaches.
     pub fn share(&self, index: u64) -> Vec<u8> {
         let map = self.map();
-        let from = map.notes().partition_point(|note| note.moment.index < index).saturating_sub(1);
+        let from = map.samples().partition_point(|sample| sample.moment.index < index).saturating_sub(1);
         let time = map.present.current_at;
-        let end = Note::new(Moment { time, index: u64::MAX, revision: i64::MAX }, time);
-        let notes = [&map.notes()[from..], &[end]].concat();
+        let end = Sample::new(Moment { time, index: u64::MAX, revision: i64::MAX }, time);
+        let samples = [&map.samples()[from..], &[end]].concat();
         drop(map);
-        file::encode_all(&notes)
+        file::encode_all(&samples)
     }
 
-    /// Fills gaps from the notes that another member has shared. Returns whether that has changed anything.
+    /// Fills gaps from the samples that another member has shared. Returns whether that has changed anything.
     pub fn inherit(&self, shared: &[u8]) -> bool {
         let theirs = file::read(shared, u64::MAX);
         let mut map = self.map();
-        let mut merged = Vec::with_capacity(map.notes().len());
-        for &own in map.notes() {
+        let mut merged = Vec::with_capacity(map.samples().len());
+        for &own in map.samples() {
             let known = merged.len();
             let mut since = if own.ends_gap() { fill(&mut merged, own, &theirs) } else { own.since };
-            // The seconds that a wrong clock has skipped would count as uptime.
+            // If this member has already observed the gap's seconds, a jump of its clock caused the gap. Filling it would count the skipped seconds as uptime, so it is left open.
             if (since != own.since || merged.len() > known)
                 && map.has_observed(own.since + RESOLUTION, own.moment.time)
             {
                 merged.truncate(known);
                 since = own.since;
             }
-            merged.push(Note { since, ..own });
+            merged.push(Sample { since, ..own });
         }
-        let is_changed = map.notes() != merged;
+        let is_changed = map.samples() != merged;
         if is_changed {
             map.replace(merged);
         }
@@ -47,36 +47,36 @@ fn precedes(one: Moment, other: Moment) -> bool {
     one.index <= other.index && one.revision <= other.revision && one.time <= other.time
 }
 
-/// Appends those of `theirs` that lie between the last note of `merged` and `own`. Returns the new [`Note::since`] of `own`.
-fn fill(merged: &mut Vec<Note>, own: Note, theirs: &[Note]) -> i64 {
-    let mut last = merged.last().map(|note| note.moment).unwrap_or_default();
+/// Fills the gap before `own`: appends the samples of `theirs` that lie between the last sample of `merged` and `own`. Returns the new [`Sample::since`] of `own`.
+fn fill(merged: &mut Vec<Sample>, own: Sample, theirs: &[Sample]) -> i64 {
+    let mut last = merged.last().map(|sample| sample.moment).unwrap_or_default();
     let between = last.index + 1..own.moment.index;
-    let position = |index| theirs.partition_point(|note| note.moment.index < index);
+    let position = |index| theirs.partition_point(|sample| sample.moment.index < index);
     if theirs.get(position(between.start)).is_some_and(|next| !precedes(last, next.moment)) {
         return own.since;
     }
     let mut known_until = own.since;
     for at in position(last.index)..theirs.len().min(position(own.moment.index + 1) + 1) {
-        let note = theirs[at];
-        // What a note says about the time before it holds only if it continues what is known here.
+        let sample = theirs[at];
+        // The `since` of their sample can be trusted only if their previous sample connects to what is known here.
         let continues = theirs[..at].last().is_some_and(|before| {
             before.moment.index <= last.index && before.moment.time <= known_until + RESOLUTION
         });
-        // At both ends of the gap, only its time shows whether a note is inside.
-        let is_later = between.contains(&note.moment.index)
-            || (note.moment.time, note.moment.index) > (known_until, last.index);
-        if is_later && note.moment.time < own.moment.time && precedes(note.moment, own.moment) {
+        // A sample with the same index as either end of the gap is inside the gap only if its time is.
+        let is_later = between.contains(&sample.moment.index)
+            || (sample.moment.time, sample.moment.index) > (known_until, last.index);
+        if is_later && sample.moment.time < own.moment.time && precedes(sample.moment, own.moment) {
             merged.push(match continues {
-                true => Note { since: note.since.max(known_until.min(note.moment.time)), ..note },
-                false => Note::new(note.moment, known_until),
+                true => Sample { since: sample.since.max(known_until.min(sample.moment.time)), ..sample },
+                false => Sample::new(sample.moment, known_until),
             });
-            (last, known_until) = (note.moment, note.moment.time);
+            (last, known_until) = (sample.moment, sample.moment.time);
         } else if continues
-            && note.since <= note.moment.time
-            && (note.since <= own.moment.time + RESOLUTION || last.index == own.moment.index)
+            && sample.since <= sample.moment.time
+            && (sample.since <= own.moment.time + RESOLUTION || last.index == own.moment.index)
         {
-            // Nothing was written until then.
-            known_until = note.since.clamp(known_until, own.moment.time);
+            // Their sample is beyond the gap, but shows that nothing was written until its `since`.
+            known_until = sample.since.clamp(known_until, own.moment.time);
         }
     }
     known_until

@@ -6,70 +6,70 @@ mod clock;
 use super::*;
 
 /// The contents of a member's file.
-fn saved(moments: &Moments) -> Vec<u8> {
+fn saved(time_index: &TimeIndex) -> Vec<u8> {
     let (Write::Replace(bytes) | Write::Append(bytes)) =
-        Journal::new(1, 1).next_write(moments, Duration::ZERO, 0);
+        Journal::new(1, 1).next_write(time_index, Duration::ZERO, 0);
     bytes
 }
 
 /// A member that starts with this file.
-fn restored(file: &[u8]) -> Moments {
-    let moments = Moments::default();
-    assert!(Journal::new(1, 1).restore(&moments, file, u64::MAX) || file.is_empty());
-    moments.fall_behind();
-    moments
+fn restored(file: &[u8]) -> TimeIndex {
+    let time_index = TimeIndex::default();
+    assert!(Journal::new(1, 1).restore(&time_index, file, u64::MAX) || file.is_empty());
+    time_index.fall_behind();
+    time_index
 }
 
 /// A member that writes revision `time / 10` every ten seconds, with a clock that is wrong by `offset`.
-fn run_with(moments: &Moments, seconds: std::ops::Range<i64>, offset: i64) {
+fn run_with(time_index: &TimeIndex, seconds: std::ops::Range<i64>, offset: i64) {
     for time in seconds {
-        moments.applied(time as u64 / 10, time / 10);
-        moments.note(time + offset);
-        moments.catch_up(time + offset);
+        time_index.applied(time as u64 / 10, time / 10);
+        time_index.sample(time + offset);
+        time_index.catch_up(time + offset);
     }
 }
 
-fn run(moments: &Moments, seconds: std::ops::Range<i64>) {
-    run_with(moments, seconds, 0);
+fn run(time_index: &TimeIndex, seconds: std::ops::Range<i64>) {
+    run_with(time_index, seconds, 0);
 }
 
-fn revision_at(moments: &Moments, time: i64) -> Option<i64> {
-    moments.at(time).ok().map(|found| found.moment.revision)
+fn revision_at(time_index: &TimeIndex, time: i64) -> Option<i64> {
+    time_index.at(time).ok().map(|found| found.moment.revision)
 }
 
 #[test]
 fn a_revision_is_found_by_its_time_and_its_time_by_it() {
-    let moments = Moments::default();
-    run(&moments, 1_000..2_000);
-    assert_eq!(moments.at(1_000), Err((None, Some(1_001))));
+    let time_index = TimeIndex::default();
+    run(&time_index, 1_000..2_000);
+    assert_eq!(time_index.at(1_000), Err((None, Some(1_001))));
     for (time, revision) in [(1_001, 100), (1_010, 100), (1_011, 101), (1_999, 199), (9_999, 199)] {
-        assert_eq!(revision_at(&moments, time), Some(revision), "at {time}");
+        assert_eq!(revision_at(&time_index, time), Some(revision), "at {time}");
     }
-    assert_eq!(moments.written(99), None, "it was there before the first note");
-    assert_eq!((moments.written(101), moments.written(199)), (Some(1_010), Some(1_990)));
-    let spans: Vec<_> = moments.spans(198, 199).iter().map(|span| (span.from, span.until)).collect();
+    assert_eq!(time_index.written(99), None, "it was there before the first note");
+    assert_eq!((time_index.written(101), time_index.written(199)), (Some(1_010), Some(1_990)));
+    let spans: Vec<_> = time_index.spans(198, 199).iter().map(|span| (span.from, span.until)).collect();
     assert_eq!(spans, [(1_981, 1_990), (1_991, 1_999)]);
-    assert_eq!(moments.spans(198, 198)[0].moment(), Moment { time: 1_981, index: 198, revision: 198 });
+    assert_eq!(time_index.spans(198, 198)[0].moment(), Moment { time: 1_981, index: 198, revision: 198 });
 }
 
 #[test]
-fn a_revision_after_the_last_note_has_a_time_only_on_a_member_that_is_up_to_date() {
-    let moments = Moments::default();
-    assert_eq!(moments.written(101), None);
-    run(&moments, 1_000..1_005);
-    moments.applied(101, 101);
-    assert_eq!(moments.written(101), Some(1_004));
-    moments.fall_behind();
-    assert_eq!(moments.written(101), None);
+fn an_unsampled_revision_has_a_time_only_without_lag() {
+    let time_index = TimeIndex::default();
+    assert_eq!(time_index.written(101), None);
+    run(&time_index, 1_000..1_005);
+    time_index.applied(101, 101);
+    assert_eq!(time_index.written(101), Some(1_004));
+    time_index.fall_behind();
+    assert_eq!(time_index.written(101), None);
 }
 
 #[test]
-fn what_a_member_has_missed_has_no_time() {
-    let moments = Moments::default();
-    run(&moments, 1_000..2_000);
-    moments.close(1_999);
+fn revisions_that_a_member_missed_have_no_time() {
+    let time_index = TimeIndex::default();
+    run(&time_index, 1_000..2_000);
+    time_index.close(1_999);
     // It is down for twenty seconds, in which the others write.
-    let again = restored(&saved(&moments));
+    let again = restored(&saved(&time_index));
     run(&again, 2_020..2_100);
     assert_eq!([199, 200, 202, 203].map(|at| again.written(at)), [Some(1_990), None, None, Some(2_030)]);
     assert_eq!(revision_at(&again, 1_999), Some(199));
@@ -79,50 +79,50 @@ fn what_a_member_has_missed_has_no_time() {
 
 #[test]
 fn a_write_in_the_second_of_the_start_has_a_time() {
-    let moments = Moments::default();
+    let time_index = TimeIndex::default();
     for revision in [1, 2, 3] {
-        moments.applied(revision as u64, revision);
-        moments.catch_up(1_000);
+        time_index.applied(revision as u64, revision);
+        time_index.catch_up(1_000);
     }
-    moments.note(1_001);
-    assert_eq!([1, 2, 3].map(|revision| moments.written(revision)), [None, Some(1_000), Some(1_000)]);
-    assert_eq!((revision_at(&moments, 1_001), moments.spans(0, 3).len()), (Some(3), 1));
+    time_index.sample(1_001);
+    assert_eq!([1, 2, 3].map(|revision| time_index.written(revision)), [None, Some(1_000), Some(1_000)]);
+    assert_eq!((revision_at(&time_index, 1_001), time_index.spans(0, 3).len()), (Some(3), 1));
 }
 
 #[test]
 fn a_pause_is_unknown_unless_the_revision_is_the_same_after_it() {
-    let moments = Moments::default();
-    run(&moments, 1_000..1_001);
-    run(&moments, 1_008..1_100);
-    assert_eq!(revision_at(&moments, 1_005), Some(100));
-    let inferred = moments.spans(100, 100).into_iter().filter(|span| span.is_inferred);
+    let time_index = TimeIndex::default();
+    run(&time_index, 1_000..1_001);
+    run(&time_index, 1_008..1_100);
+    assert_eq!(revision_at(&time_index, 1_005), Some(100));
+    let inferred = time_index.spans(100, 100).into_iter().filter(|span| span.is_inferred);
     assert_eq!(Vec::from_iter(inferred.map(|span| (span.from, span.until))), [(1_002, 1_008)]);
     // The clock thread wakes up before the missed entries arrive.
-    moments.note(1_150);
-    assert_eq!(revision_at(&moments, 1_140), None);
-    run(&moments, 1_150..1_200);
-    assert_eq!((revision_at(&moments, 1_140), revision_at(&moments, 1_155)), (None, Some(115)));
+    time_index.sample(1_150);
+    assert_eq!(revision_at(&time_index, 1_140), None);
+    run(&time_index, 1_150..1_200);
+    assert_eq!((revision_at(&time_index, 1_140), revision_at(&time_index, 1_155)), (None, Some(115)));
 }
 
 #[test]
-fn a_clock_that_is_behind_for_a_while_drops_no_note() {
-    let moments = Moments::default();
-    run(&moments, 100_000..101_000);
-    run_with(&moments, 101_000..101_300, -100_900);
-    run(&moments, 101_300..101_400);
+fn a_clock_that_is_temporarily_behind_drops_no_sample() {
+    let time_index = TimeIndex::default();
+    run(&time_index, 100_000..101_000);
+    run_with(&time_index, 101_000..101_300, -100_900);
+    run(&time_index, 101_300..101_400);
     for (time, revision) in [(150, None), (100_505, Some(10_050)), (101_100, None), (101_355, Some(10_135))] {
-        assert_eq!(revision_at(&moments, time), revision, "at {time}");
+        assert_eq!(revision_at(&time_index, time), revision, "at {time}");
     }
 }
 
 #[test]
 fn a_clock_that_was_far_ahead_for_a_while_leaves_nothing() {
-    let moments = Moments::default();
-    run(&moments, 1_000..1_100);
-    run_with(&moments, 1_100..1_130, 900_000);
-    run(&moments, 1_130..1_300);
+    let time_index = TimeIndex::default();
+    run(&time_index, 1_000..1_100);
+    run_with(&time_index, 1_100..1_130, 900_000);
+    run(&time_index, 1_130..1_300);
     for (time, revision) in [(1_055, Some(105)), (1_120, None), (1_135, Some(113)), (901_115, None)] {
-        assert_eq!(revision_at(&moments, time), revision, "at {time}");
+        assert_eq!(revision_at(&time_index, time), revision, "at {time}");
     }
 }
 
@@ -138,57 +138,57 @@ fn a_start_with_a_wrong_clock_gives_no_wrong_revision() {
             if first == 0 && offset < 0 {
                 continue;
             }
-            let (mut notes, mut truth, mut time) = (Vec::new(), Vec::new(), BEGIN);
-            let mut moments = Moments::default();
+            let (mut samples, mut truth, mut time) = (Vec::new(), Vec::new(), BEGIN);
+            let mut time_index = TimeIndex::default();
             for (seconds, offset) in [(first, 0), (length, offset), (150, 0)] {
-                moments = restored(&notes);
+                time_index = restored(&samples);
                 for _ in 0..seconds {
                     time += 1;
                     truth.push(time);
-                    moments.applied(truth.len() as u64, truth.len() as i64);
-                    moments.catch_up(time + offset);
+                    time_index.applied(truth.len() as u64, truth.len() as i64);
+                    time_index.catch_up(time + offset);
                 }
-                notes = saved(&moments);
+                samples = saved(&time_index);
                 time += down;
             }
             let case = format!("{first} s right, {length} s wrong by {offset}, down for {down}");
             let end = time - down;
             for time in (BEGIN - 20..=end).step_by(3) {
                 let expected = truth.partition_point(|written| *written < time) as i64;
-                let found = revision_at(&moments, time);
+                let found = revision_at(&time_index, time);
                 assert!(found.is_none_or(|found| found == expected), "{case}: {found:?} at {time}");
             }
             for (revision, time) in (1..).zip(&truth) {
-                let found = moments.written(revision);
+                let found = time_index.written(revision);
                 assert!(found.is_none_or(|found| found == *time), "{case}: {revision} at {found:?}");
             }
-            assert!(offset == 5_000 || revision_at(&moments, end).is_some(), "{case}: it never recovers");
+            assert!(offset == 5_000 || revision_at(&time_index, end).is_some(), "{case}: it never recovers");
         }
     }
 }
 
 #[test]
-fn a_member_that_lags_dates_nothing() {
-    let moments = Moments::default();
-    run(&moments, 1_000..1_010);
-    moments.confirm(Some(1_009));
+fn a_lagging_member_records_no_times() {
+    let time_index = TimeIndex::default();
+    run(&time_index, 1_000..1_010);
+    time_index.confirm(Some(1_009));
     // Its clock runs, but revision 101 of second 1,010 arrives four seconds late.
-    (1_010..=1_014).for_each(|time| moments.note(time));
-    assert_eq!(revision_at(&moments, 1_011), None);
-    moments.confirm(Some(1_014));
-    run(&moments, 1_014..1_016);
-    assert_eq!((revision_at(&moments, 1_012), moments.written(101)), (None, None));
-    assert_eq!((revision_at(&moments, 1_009), revision_at(&moments, 1_015)), (Some(100), Some(101)));
+    (1_010..=1_014).for_each(|time| time_index.sample(time));
+    assert_eq!(revision_at(&time_index, 1_011), None);
+    time_index.confirm(Some(1_014));
+    run(&time_index, 1_014..1_016);
+    assert_eq!((revision_at(&time_index, 1_012), time_index.written(101)), (None, None));
+    assert_eq!((revision_at(&time_index, 1_009), revision_at(&time_index, 1_015)), (Some(100), Some(101)));
 }
 
 /// A member that runs in these periods.
-fn present_in(periods: &[(i64, i64)]) -> Moments {
-    let moments = Moments::default();
+fn present_in(periods: &[(i64, i64)]) -> TimeIndex {
+    let time_index = TimeIndex::default();
     for &(from, until) in periods {
-        moments.fall_behind();
-        run(&moments, from..until);
+        time_index.fall_behind();
+        run(&time_index, from..until);
     }
-    moments
+    time_index
 }
 
 #[test]
@@ -216,7 +216,7 @@ fn a_member_inherits_the_times_that_any_other_has_observed_and_invents_none() {
 #[test]
 fn times_that_contradict_a_members_own_are_not_inherited() {
     for offset in [-500, 500] {
-        let other = Moments::default();
+        let other = TimeIndex::default();
         run_with(&other, 1_000..1_300, offset);
         let own = present_in(&[(1_000, 1_100), (1_200, 1_300)]);
         own.inherit(&other.share(100));
@@ -227,7 +227,7 @@ fn times_that_contradict_a_members_own_are_not_inherited() {
 
 #[test]
 fn idle_seconds_that_a_wrong_clock_has_skipped_are_not_inherited() {
-    let (own, other) = (Moments::default(), Moments::default());
+    let (own, other) = (TimeIndex::default(), TimeIndex::default());
     own.applied(7, 7);
     other.applied(7, 7);
     (1_000..1_100).chain(500..510).chain(1_110..1_200).for_each(|time| own.catch_up(time));
@@ -237,12 +237,12 @@ fn idle_seconds_that_a_wrong_clock_has_skipped_are_not_inherited() {
 }
 
 #[test]
-fn an_entry_between_two_notes_has_its_own_revision_and_the_later_time() {
-    let moments = Moments::default();
+fn an_entry_between_samples_gets_the_later_time() {
+    let time_index = TimeIndex::default();
     for index in 1..=9 {
-        moments.applied(index, 10 + index as i64);
-        moments.note(1_000 + index as i64 / 3);
-        moments.catch_up(1_000 + index as i64 / 3);
+        time_index.applied(index, 10 + index as i64);
+        time_index.sample(1_000 + index as i64 / 3);
+        time_index.catch_up(1_000 + index as i64 / 3);
     }
-    assert_eq!(moments.first_known(4, moments.newest(1_003)), Moment { time: 1_001, index: 4, revision: 14 });
+    assert_eq!(time_index.first_known(4, time_index.newest(1_003)), Moment { time: 1_001, index: 4, revision: 14 });
 }

@@ -1,8 +1,6 @@
 //! A table with reusable slots and keys that detect the reuse.
 //!
-//! Queues and sets of this crate refer to watchers and streams that may have been removed meanwhile. A key
-//! holds the generation of its slot, so the key of a removed entry finds nothing, even if the slot has a new
-//! one.
+//! Queues and sets of this crate refer to watchers and streams that may have been removed meanwhile. A key holds the generation of its slot, so the key of a removed entry finds nothing, even if the slot has a new entry.
 
 /// The key of an entry in an [`Arena`], valid until the entry is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -12,7 +10,7 @@ pub(crate) struct Key {
 }
 
 impl Key {
-    /// Slot and generation in one number, for seeds.
+    /// The slot and the generation as one number, to seed the jitter of a stream's progress interval.
     pub(crate) fn number(self) -> u64 {
         (u64::from(self.generation) << 32) | u64::from(self.slot)
     }

@@ -1,4 +1,6 @@
 //! Reads history for the unsynced watchers of one stream, in bounded steps.
+//!
+//! A *group* is the unsynced watchers of a stream that need the same revision next, which is the group's *position*. Each step advances one group.
 
 use crate::arena::Key;
 use crate::deferred::Reason;
@@ -12,7 +14,7 @@ use crate::unsynced::CatchUpGroup;
 const MAX_SPAN: i64 = 1 << 16;
 
 impl Hub {
-    /// Reads the next revisions for one group of the stream, and for the groups that are at these revisions.
+    /// Performs one step: reads the next revisions for one group of the stream, and for all groups whose position is among these revisions.
     ///
     /// # Errors
     /// When history cannot be read. Nothing has changed then, and the step can be repeated.
@@ -21,13 +23,13 @@ impl Hub {
         if let Some(group) = self.subs.streams[stream].unsynced.pick() {
             self.advance(stream, group, history)?;
         }
-        self.answer_progress(stream);
+        self.respond_to_progress(stream);
         Ok(())
     }
 
     fn advance(&mut self, stream: Key, key: Key, history: &dyn History) -> Result<(), HistoryError> {
         let from = self.subs.streams[stream].unsynced.groups[key].position;
-        let chunk = match self.look_up(stream, key, history) {
+        let chunk = match self.find_by_index(stream, key, history) {
             Ok(Some(chunk)) if chunk.next > from => Ok(chunk),
             Ok(_) => self.scan(stream, key, history),
             Err(failure) => Err(failure),
@@ -41,8 +43,7 @@ impl Hub {
             Ok(_) => {
                 return Err(HistoryError::Failed(format!("no history was returned for revision {from}")));
             }
-            // Compacted since the step began: this cancels the watchers that needed it. The others continue
-            // with the next step.
+            // A compaction has happened since the step began. The watchers that needed the compacted revisions are canceled, and the others continue with the next step.
             Err(HistoryError::Compacted(revision)) if revision > from => {
                 self.subs.cancel_compacted(stream, revision);
             }
@@ -51,9 +52,8 @@ impl Hub {
         Ok(())
     }
 
-    /// Reads the next events of a group whose keys seldom change, however many revisions lie between them. After a restart,
-    /// every stream would otherwise read the whole history for itself.
-    fn look_up(&self, stream: Key, key: Key, history: &dyn History) -> Result<Option<Chunk>, HistoryError> {
+    /// Finds the next events of a group through the index, if its keys seldom change, however many revisions lie between the events. Without this, every stream would scan the whole history after a restart. `None` if a scan is cheaper.
+    fn find_by_index(&self, stream: Key, key: Key, history: &dyn History) -> Result<Option<Chunk>, HistoryError> {
         let (stream, options) = (&self.subs.streams[stream], &self.subs.options);
         let group = &stream.unsynced.groups[key];
         if group.members.len() > options.step_keys {
@@ -64,7 +64,7 @@ impl Hub {
         history.rare_events(&ranges, group.position..=self.revision, memory, options.step_keys)
     }
 
-    /// Reads all rows of the next revisions for a group, and merges the groups that are at these revisions into it.
+    /// Scans all rows of the next revisions for a group. Groups whose position is among these revisions are merged into it first.
     fn scan(&mut self, stream: Key, key: Key, history: &dyn History) -> Result<Chunk, HistoryError> {
         let from = self.subs.streams[stream].unsynced.groups[key].position;
         let to = self.revision.min(from.saturating_add(self.span - 1));
@@ -86,20 +86,20 @@ impl Hub {
         Ok(chunk)
     }
 
-    /// Adapts the number of revisions per step to the number of rows that a step should read.
-    fn adapt_span(&mut self, rows: usize, read: i64, asked: i64) {
+    /// Adapts the number of revisions per step, so that a step reads about `step_rows` rows. The last step requested `requested` revisions, and read `read` of them with `rows` rows.
+    fn adapt_span(&mut self, rows: usize, read: i64, requested: i64) {
         let rows = i64::try_from(rows).unwrap_or(i64::MAX);
         let target = i64::try_from(self.subs.options.step_rows).unwrap_or(i64::MAX);
         if rows > target {
             self.span = (read.saturating_mul(target) / rows).max(1);
-        } else if rows < target / 2 && read == asked && asked >= self.span {
+        } else if rows < target / 2 && read == requested && requested >= self.span {
             self.span = (self.span * 2).min(MAX_SPAN);
         }
     }
 }
 
 impl Subscriptions {
-    /// Queues the events that were read for a group, and moves the group behind them. `revision` is the hub's.
+    /// Queues the events that were read for a group, and advances the group past them. If that passes `revision`, the hub's current one, its watchers become synced.
     pub(crate) fn finish_step(&mut self, stream: Key, key: Key, chunk: &Chunk, revision: i64) {
         self.deliver_to_group(stream, key, chunk);
         if chunk.next > revision {
@@ -116,7 +116,7 @@ impl Subscriptions {
         }
     }
 
-    /// Merges the groups at positions above `from` and up to `to` into this one.
+    /// Merges the groups at positions above `from` and up to `to` into the group `key`.
     fn merge_between(&mut self, stream: Key, key: Key, from: i64, to: i64) {
         while let Some(other) = self.streams[stream].unsynced.between(from, to) {
             if let Some(other) = self.streams[stream].unsynced.remove(other) {
@@ -145,7 +145,7 @@ impl Subscriptions {
             for watcher in members {
                 let next = self.watchers[watcher].min_revision.max(position);
                 self.watchers[watcher].min_revision = next;
-                // Planted: such a watcher silently continues behind the compacted revisions.
+                // Planted: such a watcher silently continues after the compacted revisions.
                 if next < compact_revision && !planted::is("watch-jumps") {
                     self.unregister(watcher);
                     self.push(stream, Item::Compacted { watcher, compact_revision });

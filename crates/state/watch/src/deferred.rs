@@ -11,19 +11,19 @@ use crate::history::{Chunk, History, HistoryError};
 use crate::hub::{Hub, StreamId};
 use crate::registry::Registry;
 
-/// Why a step is deferred.
+/// Why a step is deferred: its rows are not cached, or its first revision is too long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
     Uncached,
     Long,
 }
 
-/// The next revisions that some watchers of a stream wait for.
+/// A step that the caller must read: the next revisions that one group of unsynced watchers needs.
 #[derive(Debug)]
 pub struct DeferredStep {
     group: Key,
     reason: Reason,
-    /// The first revision, and the hub's.
+    /// The first revision to read. `newest` is the hub's revision, at which the step must end.
     revision: i64,
     newest: i64,
     ranges: Vec<KeyRange>,
@@ -31,7 +31,7 @@ pub struct DeferredStep {
 }
 
 impl DeferredStep {
-    /// Whether its first revision is known to be too long for [`DeferredStep::read_short`].
+    /// Whether the step's first revision is known to be too long for [`DeferredStep::read_short`].
     pub fn is_long(&self) -> bool {
         self.reason == Reason::Long
     }
@@ -101,7 +101,7 @@ impl Hub {
         }
     }
 
-    /// The last step, if it was deferred. Create no watcher on the stream until [`Hub::supply`].
+    /// Returns the stream's last step, if it was deferred. The caller must create no watcher on the stream until it has called [`Hub::supply`].
     pub fn take_deferred_step(&mut self, stream: StreamId) -> Option<DeferredStep> {
         let open = self.subs.streams.get_mut(stream.0)?;
         let (group, reason) = open.deferred.take()?;
@@ -118,7 +118,7 @@ impl Hub {
 
     /// Queues the events that were read for a deferred step.
     pub fn supply(&mut self, stream: StreamId, step: &DeferredStep, chunk: &Chunk) {
-        // Its watchers may have lost their permission meanwhile.
+        // The group may be gone, if its watchers have lost their permission meanwhile.
         let Some(group) =
             self.subs.streams.get(stream.0).and_then(|open| open.unsynced.groups.get(step.group))
         else {
@@ -132,6 +132,6 @@ impl Hub {
             chunk.next
         );
         self.subs.finish_step(stream.0, step.group, chunk, self.revision);
-        self.answer_progress(stream.0);
+        self.respond_to_progress(stream.0);
     }
 }

@@ -10,7 +10,7 @@ use crate::long::LongEvents;
 pub struct EventKeys<'a>(Source<'a>);
 
 enum Source<'a> {
-    /// The encoded events, and how many are left.
+    /// A cursor in the encoded events, and the number of events that are left.
     Encoded(Cursor<'a>, usize),
     Long(LongEvents),
 }
@@ -49,7 +49,7 @@ impl Iterator for EventKeys<'_> {
                 if event.current.first() == Some(&BodyWriter::TYPE_DELETE[0]) {
                     event.advance(BodyWriter::TYPE_DELETE.len());
                 }
-                // The pair comes first in an event, and the key in a pair.
+                // The first field of an event (after its type) is the pair, and the first field of a pair is the key.
                 event.enter_field()?;
                 let length = event.enter_field()?;
                 Some(event.copy_to_bytes(length))
@@ -58,7 +58,7 @@ impl Iterator for EventKeys<'_> {
     }
 }
 
-/// A position in consecutive pieces. `current` is empty only at their end.
+/// A read position in a sequence of buffers. `current` is empty only at the end of the last buffer.
 #[derive(Clone, Copy)]
 struct Cursor<'a> {
     current: &'a [u8],
@@ -66,7 +66,7 @@ struct Cursor<'a> {
 }
 
 impl Cursor<'_> {
-    /// Passes the tag and the length of a field, and returns that length.
+    /// Skips the tag and the length of a field, and returns that length.
     fn enter_field(&mut self) -> Option<usize> {
         self.advance(1);
         decode_varint(self).ok().map(|length| length as usize)

@@ -27,19 +27,19 @@ impl Hub {
             return;
         }
         self.skip_to(batch.first - 1);
-        let news = batch.events.before(self.revision + 1);
+        let first_new = batch.events.before(self.revision + 1);
         let mut evicted = Vec::new();
         let mut synced = std::mem::take(&mut self.subs.synced);
-        self.subs.deliver(&mut synced, &batch.events, news, None, &mut |key, at| evicted.push((key, at)));
+        self.subs.deliver(&mut synced, &batch.events, first_new, None, &mut |key, at| evicted.push((key, at)));
         self.subs.synced = synced;
-        // The watchers leave before they are added, so that the registry of the synced ones can free its memory.
+        // All evicted watchers are unregistered before any is registered as unsynced, so that an emptied registry of synced watchers frees its memory first.
         evicted.iter().for_each(|(watcher, _)| self.subs.unregister(*watcher));
         for (watcher, position) in evicted {
             self.subs.watchers[watcher].min_revision = position;
             self.subs.add_unsynced(watcher, position);
         }
         self.revision = batch.last;
-        self.answer_all_progress();
+        self.respond_to_all_progress();
     }
 
     /// Advances to `revision` without its events, because batches were lost or a snapshot replaced the store.
@@ -57,7 +57,7 @@ impl Hub {
         for watcher in unsynced {
             self.subs.add_unsynced(watcher, next);
         }
-        self.answer_all_progress();
+        self.respond_to_all_progress();
     }
 }
 
@@ -84,7 +84,7 @@ impl Subscriptions {
                 for &key in groups.iter().flat_map(|(group, _)| registry.members(*group)) {
                     self.offer(key, &delivery, evicted);
                 }
-                // Its memory counts if a queue holds it.
+                // The delivery's memory counts as pending only if some queue now holds it.
                 if Arc::strong_count(&delivery) > 1 {
                     self.counts.pending_bytes += delivery.weight;
                 }
@@ -92,6 +92,7 @@ impl Subscriptions {
         }
     }
 
+    /// Queues the part of a delivery from the watcher's minimum revision on, or evicts the watcher if its stream has no room.
     fn offer(&mut self, key: Key, delivery: &Arc<Delivery>, evicted: &mut dyn FnMut(Key, i64)) {
         let watcher = &mut self.watchers[key];
         if watcher.min_revision > delivery.first {
@@ -108,7 +109,7 @@ impl Subscriptions {
         }
     }
 
-    /// Raises the watcher's minimum revision, so that it gets no more events of this batch.
+    /// Reports a watcher whose stream has no room, and raises its minimum revision, so that it gets no more events of this batch.
     fn evict(&mut self, key: Key, position: i64, evicted: &mut dyn FnMut(Key, i64)) {
         evicted(key, position);
         self.watchers[key].min_revision = i64::MAX;
@@ -156,8 +157,7 @@ impl Subscriptions {
     }
 }
 
-/// Whether one of so many `streams` has room for a delivery. An empty one always has, whatever the size. All watchers of a stream
-/// get a delivery that one has got.
+/// Whether `stream`, one of `streams` streams of the hub, has room for a delivery. A stream with empty queues always has room, whatever the size. So does a stream that already holds this delivery for another watcher.
 fn has_room(
     stream: &Stream,
     delivery: &Arc<Delivery>,

@@ -11,7 +11,7 @@ use crate::event_keys::EventKeys;
 use crate::history::HistoryError;
 use crate::long::LongEvents;
 
-/// The values in the header of every response beside the revision.
+/// The fields of every response's header, except for the revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster's id.
@@ -32,7 +32,7 @@ pub struct Identity {
 pub struct Frame {
     prefix: Prefix,
     body: Body,
-    /// Events behind the body that are encoded while the frame is sent, and the length of their encoding.
+    /// Long events that follow the body and are encoded while the frame is sent, with the length of their encoding.
     long: Option<Box<(LongEvents, usize)>>,
     watch_id: i64,
     events: usize,
@@ -59,7 +59,7 @@ impl Frame {
         self.prefix.as_ref().len() + self.body.len() + self.long.as_ref().map_or(0, |long| long.1)
     }
 
-    /// Whether previous pairs are read while it is encoded, which may wait for the disk.
+    /// Whether encoding the frame reads previous pairs, which may wait for the disk.
     pub fn reads_history(&self) -> bool {
         self.long.as_ref().is_some_and(|long| long.0.previous.is_some())
     }
@@ -98,7 +98,7 @@ impl Frame {
         out.freeze()
     }
 
-    /// The decoded message, for locks, which want no previous pairs, and for tests.
+    /// Decodes the frame. This is for tests and for locks, which request no previous pairs, so no read can fail.
     pub fn to_message(&self) -> WatchResponse {
         WatchResponse::decode(self.to_bytes()).expect("a frame is the encoding of a response")
     }
@@ -140,7 +140,7 @@ pub struct Pieces {
 }
 
 impl Pieces {
-    /// The bytes that the next piece allocates. None for a piece that exists already.
+    /// The bytes that producing the next piece allocates. `None` if that piece is encoded already, or no piece is left.
     pub fn next_allocation(&self) -> Option<usize> {
         let long = self.long.as_ref().filter(|_| self.encoded.len() == 0)?;
         Some(long.next_len()).filter(|&length| length > 0)
@@ -176,14 +176,14 @@ mod tag {
 pub(crate) struct Prefix {
     bytes: [u8; Prefix::MAX],
     len: u8,
-    /// Whether it reports that a watcher was created or canceled.
+    /// Whether the response reports that a watcher was created or canceled.
     control: bool,
     /// Whether the response continues in the next frame.
     fragment: bool,
 }
 
 impl Prefix {
-    /// The length of a header with five numbers, an id, a compact revision and two flags, at most.
+    /// The maximum encoded length: a header with five numbers, a watch ID, a compact revision, and three flags.
     const MAX: usize = 2 + 5 * 11 + 11 + 11 + 2 * 2 + 2;
 
     pub(crate) fn new(identity: Identity, revision: i64, watch_id: i64) -> Prefix {
@@ -362,7 +362,7 @@ fn field_len(len: usize) -> usize {
     1 + encoded_len_varint(len as u64) + len
 }
 
-/// The size of an encoded `mvccpb.Event` whose record and previous pair have so many bytes.
+/// The size of an encoded `mvccpb.Event` whose record and previous pair have these lengths.
 fn event_len(tombstone: bool, record: usize, prev: Option<usize>) -> usize {
     let kind = if tombstone { BodyWriter::TYPE_DELETE.len() } else { 0 };
     kind + field_len(record) + prev.map_or(0, field_len)
@@ -373,7 +373,7 @@ pub(crate) fn element_len(event: &Event, prev: Option<usize>) -> usize {
     element_len_of(event.tombstone, event.record.len(), prev)
 }
 
-/// The same by the kind of the event and the length of its record.
+/// Like [`element_len`], from the kind of the event and the length of its record.
 pub(crate) fn element_len_of(tombstone: bool, record: usize, prev: Option<usize>) -> usize {
     field_len(event_len(tombstone, record, prev))
 }

@@ -25,8 +25,7 @@ pub trait History {
         filter: &mut dyn FnMut(&[u8]) -> bool,
     ) -> Result<Chunk, HistoryError>;
 
-    /// As [`History::events`], but stops before a revision with which the events would occupy more than `max_memory` bytes,
-    /// even before the first one. By default no revision is too long.
+    /// Like [`History::events`], but never exceeds `max_memory` bytes: it stops before the revision that would, even if that is the first. The default implementation treats no revision as too long.
     ///
     /// # Errors
     /// As for [`History::events`].
@@ -40,8 +39,7 @@ pub trait History {
         self.events(from, to, max_memory, filter)
     }
 
-    /// As [`History::short_events`] for the keys of `ranges`, without reading the events of other keys. `None` if that would be
-    /// slower, or more than about `budget` keys have changed; by default always.
+    /// As [`History::short_events`] for the keys of `ranges`, without reading the events of other keys. `None` if that would be slower, or more than about `budget` keys have changed. The default implementation always returns `None`.
     ///
     /// # Errors
     /// As for [`History::events`].
@@ -65,8 +63,7 @@ pub trait History {
     fn compact_revision(&self) -> i64;
 }
 
-/// The previous pairs of some events, as encoded `mvccpb.KeyValue`s, by the position of the event. An event has none if it
-/// created its key, or if the revision before it was compacted when this was made.
+/// The previous pairs of some events, as encoded `mvccpb.KeyValue`s, by the position of the event. An event has none if it created its key, or if the revision before it was compacted when this value was created.
 pub trait Previous: fmt::Debug + Send + Sync {
     /// The length of a pair, in bytes.
     fn length(&self, event: usize) -> Option<usize>;
@@ -102,7 +99,7 @@ pub struct Chunk {
 pub enum HistoryError {
     /// The first requested revision is below this compact revision.
     Compacted(i64),
-    /// The read was not to [wait for the disk](mvcc::without_waiting), and would have.
+    /// The rows are not cached, and the caller had [forbidden waiting for the disk](mvcc::without_waiting).
     Uncached,
     /// The storage failed, with this error.
     Failed(String),

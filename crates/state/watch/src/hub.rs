@@ -52,7 +52,7 @@ pub struct Hub {
     pub(crate) now: Duration,
     /// The number of revisions that the next step through history reads.
     pub(crate) span: i64,
-    /// Streams with unanswered progress requests.
+    /// The streams whose progress requests still wait for a response.
     pub(crate) awaiting_progress: BTreeSet<Key>,
     pub(crate) bursts: BTreeMap<Key, Burst>,
 }
@@ -85,12 +85,12 @@ impl Hub {
         self.revision
     }
 
-    /// What this hub waits for, for the thread that makes the batches.
+    /// The summary of the keys that this hub watches, for the thread that makes the batches.
     pub fn interest(&self) -> &Arc<Interest> {
         &self.subs.interest
     }
 
-    /// To be called when streams begin or cease to wait for progress.
+    /// Updates the [`Interest`]. Call it whenever a stream begins or ceases to wait for progress.
     pub(crate) fn update_interest(&self) {
         self.subs.interest.set_wants_every_revision(self.has_bursts() || !self.awaiting_progress.is_empty());
     }
@@ -138,8 +138,7 @@ impl Hub {
 
     /// Creates a watcher or refuses to. In both cases one response with `created` is queued.
     ///
-    /// `current_revision` is that of the store, which may be ahead of the hub. A watcher without a start
-    /// revision starts behind it.
+    /// `current_revision` is the store's revision, which may be ahead of the hub's. A watcher without a start revision starts after it.
     pub fn create(&mut self, stream: StreamId, request: WatchRequest, current_revision: i64) {
         self.create_compacted_to(stream, request, current_revision, -1);
     }
@@ -166,8 +165,8 @@ impl Hub {
         }
         open.watcher_bytes += request.memory();
         if request.progress_notify {
-            open.notified += 1;
-            if open.notified == 1 {
+            open.notify_watchers += 1;
+            if open.notify_watchers == 1 {
                 self.schedule_notification(stream.0);
             }
         }
@@ -211,13 +210,12 @@ impl Hub {
         }
         let revision = current_revision.max(self.revision);
         self.subs.push(stream.0, Item::Canceled { id: watch_id, revision, reason: None });
-        self.answer_progress(stream.0);
+        self.respond_to_progress(stream.0);
     }
 
-    /// Cancels the watchers of a stream whose keys are no longer `readable`, and drops what they have not been sent yet.
+    /// Cancels the watchers of a stream whose keys are no longer `readable`, and drops their unsent events.
     ///
-    /// Looks at those with ids from `from` on, at most `budget` of them, which it lowers by their number. Returns the next
-    /// id to look at, if there is one.
+    /// Checks at most `budget` watchers with IDs from `from` on, and subtracts their number from `budget`. Returns the next ID to check, if there is one.
     pub fn revoke(
         &mut self,
         stream: StreamId,
@@ -241,12 +239,12 @@ impl Hub {
             let open = &mut self.subs.streams[stream.0];
             open.watchers.remove(&id);
             open.fragments.retain(|fragment| fragment.watch_id() != id);
-            // The client would resume this watcher behind the events that it has not received.
+            // A queued progress response would make the client resume this watcher after the events that were just dropped.
             open.withdraw_progress();
             self.subs.push(stream.0, Item::Canceled { id, revision, reason: Some(Arc::clone(reason)) });
         }
         if next.is_none() {
-            self.answer_progress(stream.0);
+            self.respond_to_progress(stream.0);
         }
         next
     }

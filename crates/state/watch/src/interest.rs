@@ -1,11 +1,8 @@
 //! A summary of what a hub waits for, which other threads can read.
 //!
-//! A machine with many cores has many hubs, and most batches match no watcher of most of them. Waking all their threads
-//! would cost more than the write. So the thread that applies entries asks [`Interest::wants`], and leaves a batch that is
-//! not wanted in the mailbox until the hub's thread wakes for another reason.
+//! A machine with many cores has many hubs, and most batches match no watcher of most of them. Waking all their threads would cost more than the write. So the thread that applies entries calls [`Interest::wants`], and leaves a batch that is not wanted in the mailbox until the hub's thread wakes for another reason.
 //!
-//! The summary is a counting Bloom filter of the prefixes of the watched ranges. It may want a batch that matches no
-//! watcher, but never the other way round.
+//! The summary is a counting Bloom filter of the prefixes of the watched ranges. It can have false positives, but never misses a batch that matches a watcher.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
@@ -17,10 +14,10 @@ use crate::batch::Batch;
 /// Longer prefixes are cut to this length, so that the lengths in use fit a `u64`.
 const MAX_PREFIX: usize = 63;
 const SLOTS: usize = 4096;
-/// A batch with more events is always wanted: waking a thread costs little beside it.
+/// A batch with more events than this is always wanted, since waking a thread costs little compared with such a batch.
 const MAX_EVENTS: usize = 16;
 
-/// What a hub waits for. Only the hub changes it. The lock of its mailbox orders a change and a later read.
+/// The summary of what a hub watches. Only the hub changes it. Relaxed atomics suffice, because the lock of the hub's mailbox orders a change before a later read.
 #[derive(Debug)]
 pub struct Interest {
     /// The number of watchers by the hash of their prefix.
@@ -29,7 +26,7 @@ pub struct Interest {
     by_length: [AtomicU32; MAX_PREFIX + 1],
     /// One bit for each entry of `by_length` that is not 0.
     lengths: AtomicU64,
-    /// Whether a stream waits for progress, which every revision brings.
+    /// Whether a stream waits for progress. Every new revision is then relevant, whatever its keys.
     every_revision: AtomicBool,
 }
 
@@ -107,7 +104,7 @@ fn prefix(range: &KeyRange) -> &[u8] {
         KeyRange::Key(key) => &key[..],
         KeyRange::Range { start, end } => {
             let common = start.iter().zip(end.iter()).take_while(|(start, end)| start == end).count();
-            // From "ab" to "ac", all keys begin with "ab".
+            // If the end only increments the start's next byte, that byte is part of the prefix: all keys from "ab" up to "ac" begin with "ab".
             let ends_next = match (start.get(common), &end[common..]) {
                 (Some(first), [last]) => first.checked_add(1) == Some(*last),
                 _ => false,
@@ -125,7 +122,7 @@ mod tests {
 
     use super::*;
 
-    /// All keys of up to three bytes from a few values, behind `stem`.
+    /// All keys of up to three bytes from a few values, appended to `stem`.
     fn keys(stem: &[u8]) -> Vec<Bytes> {
         let mut keys = vec![stem.to_vec()];
         for at in 0..1 + 4 + 16 {

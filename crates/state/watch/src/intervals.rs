@@ -28,7 +28,7 @@ struct Node<V> {
     start: Bytes,
     end: Option<Bytes>,
     /// The greatest end in the subtree of this node.
-    reach: Option<Bytes>,
+    max_end: Option<Bytes>,
     value: V,
     priority: u64,
     left: u32,
@@ -80,15 +80,14 @@ impl<V: Default> Intervals<V> {
         self.root = self.cut(self.root, start, end);
     }
 
-    /// Calls `hit` with the value of every range that contains `key`, in order, until it returns false.
-    /// Returns whether it never did.
+    /// Calls `hit` with the value of every range that contains `key`, in order, until it returns false. Returns true if `hit` never returned false.
     pub(crate) fn stab(&self, key: &[u8], mut hit: impl FnMut(&V) -> bool) -> bool {
         self.walk(self.root, key, &mut hit)
     }
 
     fn walk(&self, at: u32, key: &[u8], hit: &mut impl FnMut(&V) -> bool) -> bool {
         let Some(node) = self.nodes.get(at as usize) else { return true };
-        if !is_above(node.reach.as_ref(), key) {
+        if !is_above(node.max_end.as_ref(), key) {
             return true;
         }
         if !self.walk(node.left, key, hit) {
@@ -118,8 +117,8 @@ impl<V: Default> Intervals<V> {
     fn make(&mut self, start: Bytes, end: Option<Bytes>) -> u32 {
         self.inserted += 1;
         let priority = mix(self.inserted);
-        let reach = end.clone();
-        let node = Node { start, end, reach, value: V::default(), priority, left: NIL, right: NIL };
+        let max_end = end.clone();
+        let node = Node { start, end, max_end, value: V::default(), priority, left: NIL, right: NIL };
         match self.free.pop() {
             Some(slot) => {
                 self.nodes[slot as usize] = node;
@@ -141,7 +140,7 @@ impl<V: Default> Intervals<V> {
             let (left, right) = self.split(at, &start, end.as_ref());
             self.nodes[new as usize].left = left;
             self.nodes[new as usize].right = right;
-            self.update_reach(new);
+            self.update_max_end(new);
             return new;
         }
         let node = &self.nodes[new as usize];
@@ -150,7 +149,7 @@ impl<V: Default> Intervals<V> {
         let side = self.insert(side, new);
         let parent = &mut self.nodes[at as usize];
         *(if below { &mut parent.right } else { &mut parent.left }) = side;
-        self.update_reach(at);
+        self.update_max_end(at);
         at
     }
 
@@ -162,12 +161,12 @@ impl<V: Default> Intervals<V> {
         if self.nodes[at as usize].order(start, end) == Ordering::Less {
             let (left, right) = self.split(self.nodes[at as usize].right, start, end);
             self.nodes[at as usize].right = left;
-            self.update_reach(at);
+            self.update_max_end(at);
             (at, right)
         } else {
             let (left, right) = self.split(self.nodes[at as usize].left, start, end);
             self.nodes[at as usize].left = right;
-            self.update_reach(at);
+            self.update_max_end(at);
             (left, at)
         }
     }
@@ -189,7 +188,7 @@ impl<V: Default> Intervals<V> {
                 self.nodes[at as usize].left = left;
             }
         }
-        self.update_reach(at);
+        self.update_max_end(at);
         at
     }
 
@@ -200,29 +199,29 @@ impl<V: Default> Intervals<V> {
         if self.nodes[left as usize].priority > self.nodes[right as usize].priority {
             let joined = self.join(self.nodes[left as usize].right, right);
             self.nodes[left as usize].right = joined;
-            self.update_reach(left);
+            self.update_max_end(left);
             left
         } else {
             let joined = self.join(left, self.nodes[right as usize].left);
             self.nodes[right as usize].left = joined;
-            self.update_reach(right);
+            self.update_max_end(right);
             right
         }
     }
 
     /// Recomputes the greatest end of a subtree after its children changed.
-    fn update_reach(&mut self, at: u32) {
+    fn update_max_end(&mut self, at: u32) {
         let node = &self.nodes[at as usize];
-        let mut reach = node.end.as_ref();
+        let mut max_end = node.end.as_ref();
         for child in [node.left, node.right] {
             if let Some(child) = self.nodes.get(child as usize)
-                && compare_ends(child.reach.as_ref(), reach) == Ordering::Greater
+                && compare_ends(child.max_end.as_ref(), max_end) == Ordering::Greater
             {
-                reach = child.reach.as_ref();
+                max_end = child.max_end.as_ref();
             }
         }
-        let reach = reach.cloned();
-        self.nodes[at as usize].reach = reach;
+        let max_end = max_end.cloned();
+        self.nodes[at as usize].max_end = max_end;
     }
 }
 

@@ -11,25 +11,24 @@ use crate::frame::{Body, element_len_of};
 use crate::history::{History, HistoryError, Previous};
 use crate::hub::{Hub, StreamId};
 
-/// The bytes that are read and encoded at a time, unless one event has more.
+/// The size of a piece: how many bytes are read and encoded at a time, unless one event has more.
 const PIECE: usize = 32 << 10;
 
-/// A delivery with more events is measured on another thread.
+/// If a delivery has more events than this, its encoded size is computed on another thread ([`Measurement`]).
 const MANY_EVENTS: usize = 8_192;
 
-/// The distance between the events that have a sum.
+/// The number of events between two entries of [`Sums`].
 const STRIDE: usize = 256;
 
-/// For every [`STRIDE`] events of a delivery, the encoded size of all before them. Empty until a [`Measurement`] has run.
+/// Prefix sums of the encoded sizes of a delivery's events, one entry per [`STRIDE`] events. Empty until a [`Measurement`] has run.
 pub(crate) type Sums = Arc<OnceLock<Vec<usize>>>;
 
-/// The pass over all events of a long delivery that finds the size of its response. Without it the hub makes that pass itself,
-/// for each watcher.
+/// A job that computes the prefix sums of the encoded sizes in a long delivery, so that the size of its responses is known. The caller runs it on another thread. Without it, the hub visits all events itself, once for each watcher.
 #[derive(Debug)]
 pub struct Measurement(LongEvents);
 
 impl Measurement {
-    /// The measurement that the next response of a stream should wait for.
+    /// Returns the measurement that should run before the stream's next response is built, if one is needed.
     pub fn due(hub: &Hub, stream: StreamId, history: &dyn History) -> Option<Measurement> {
         let open = hub.subs.streams.get(stream.0)?;
         let watcher = hub.subs.watchers.get(open.next_watcher()?)?;
@@ -41,14 +40,14 @@ impl Measurement {
         if delivery.events.len() <= MANY_EVENTS {
             return None;
         }
-        // An error is reported when the response is made.
+        // An error is ignored here. It recurs and is reported when the response is built.
         match delivery.encoded(prev_kv, hub.subs.options.response_bytes, history).ok()? {
             Encoded::Long(long) if long.sums.get().is_none() => Some(Measurement(long)),
             _ => None,
         }
     }
 
-    /// The number of events that it visits.
+    /// The number of events that the measurement visits.
     pub fn events(&self) -> usize {
         self.0.events()
     }
@@ -72,7 +71,7 @@ impl Measurement {
 pub(crate) struct LongEvents {
     /// All events of the delivery.
     pub(crate) events: Arc<Events>,
-    /// None if the watcher does not want them.
+    /// The previous pairs; `None` if the watcher has not requested them.
     pub(crate) previous: Option<Arc<dyn Previous>>,
     pub(crate) sums: Sums,
     /// The positions of the events that are left.
@@ -87,7 +86,7 @@ impl LongEvents {
 
     /// The encoded size of the event at a position of the delivery.
     pub(crate) fn element_len(&self, at: usize) -> usize {
-        let (tombstone, record) = self.events.shape(at);
+        let (tombstone, record) = self.events.kind_and_length(at);
         element_len_of(tombstone, record, self.previous.as_ref().and_then(|previous| previous.length(at)))
     }
 
@@ -112,13 +111,13 @@ impl LongEvents {
         if self.left.is_empty() { 0 } else { self.clone().take_events(PIECE).encoded_len() }
     }
 
-    /// Takes the first events: as many as have at most `bytes` bytes, but at least one.
+    /// Splits off the first events: as many as fit into `bytes` bytes, but at least one.
     pub(crate) fn take_events(&mut self, bytes: usize) -> LongEvents {
         let end = self.end_within(bytes).max(self.left.start + 1);
         self.take_until(end)
     }
 
-    /// Takes the first whole revisions: as many as have at most `bytes` bytes, but at least one.
+    /// Splits off the first whole revisions: as many as fit into `bytes` bytes, but at least one.
     pub(crate) fn take_revisions(&mut self, bytes: usize) -> LongEvents {
         let (events, fits) = (&self.events, self.end_within(bytes));
         if fits == self.left.end {
@@ -132,7 +131,7 @@ impl LongEvents {
     fn end_within(&self, bytes: usize) -> usize {
         let (mut from, mut sum) = (self.left.start, 0);
         if let Some(sums) = self.sums.get().filter(|_| bytes > PIECE) {
-            // Skips the strides that fit.
+            // The prefix sums skip all whole strides that fit, so only the rest is visited event by event.
             let before = self.size_before(sums, from);
             let last = sums.partition_point(|&size| size <= before.saturating_add(bytes)) - 1;
             if last * STRIDE > from {
@@ -162,7 +161,7 @@ impl Iterator for LongEvents {
         let events = self.take_events(PIECE).left;
         let pairs = self.previous.as_ref().map(|previous| previous.read(events.clone())).transpose();
         if pairs.is_err() {
-            // The piece can be read again.
+            // After a failed read the position is reset, so that the piece can be read again.
             self.left.start = events.start;
         }
         let events: Vec<Event> = events.map(|at| self.events.get(at).into_owned()).collect();

@@ -5,13 +5,11 @@ use std::time::Duration;
 /// Limits and intervals of a [`Hub`](crate::Hub). A member uses the defaults.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Bytes of queued events of one stream above which its watchers become unsynced. Events in the queues of
-    /// several watchers count once, and their place in each queue counts too.
+    /// Bytes of queued events of one stream above which its watchers become unsynced. Events in the queues of several watchers count once, and each queue entry counts too.
     pub stream_bytes: usize,
-    /// The same for all streams. Above it only streams with less than [`Options::min_stream_bytes`] accept more.
+    /// The limit on the bytes of queued events of all streams together. Above it, only streams with less than [`Options::min_stream_bytes`] accept more.
     pub hub_bytes: usize,
-    /// Bytes that a stream may hold even above [`Options::hub_bytes`], so that slow streams do not affect those that keep up. It
-    /// is lower if all streams together would otherwise get more than that limit a second time.
+    /// Bytes that a stream may hold even above [`Options::hub_bytes`], so that slow streams do not affect those that keep up. With many streams it is reduced to `hub_bytes` divided by their number.
     pub min_stream_bytes: usize,
     /// Maximum size in bytes of a response with several revisions. A single revision may be larger.
     pub response_bytes: usize,
@@ -37,7 +35,7 @@ pub struct Options {
     pub progress_interval: Duration,
     /// Whether a progress request begins a burst of notifications: see [`Hub::send_bursts`](crate::Hub::send_bursts).
     pub progress_bursts: bool,
-    /// The seed for the streams' additions to the interval.
+    /// The seed for the jitter that each stream adds to `progress_interval`.
     pub seed: u64,
 }
 

@@ -1,8 +1,6 @@
 //! Progress notifications.
 //!
-//! A response without events and with revision `r` guarantees that all events up to `r` were sent. So it is
-//! queued when all watchers that it covers are synced, and stays behind their events. A request that cannot
-//! be answered at once waits until the last watcher of the stream is synced; etcd drops it.
+//! A response without events and with revision `r` guarantees that all events up to `r` were sent. So it is queued when all watchers that it covers are synced, and is sent after their events. A request that cannot get its response at once waits until the last watcher of the stream is synced; etcd drops such a request.
 
 use std::time::Duration;
 
@@ -11,20 +9,18 @@ use crate::hub::{Hub, StreamId};
 use crate::stream::Item;
 
 impl Hub {
-    /// Requests one response with id -1 for all watchers of the stream, sent once all are synced. A stream
-    /// without watchers gets no answer.
+    /// Requests one response with id -1 for all watchers of the stream, sent once all are synced. A stream without watchers gets no response.
     ///
-    /// `current_revision` is that of the store. The answer waits until the hub has reached it.
+    /// `current_revision` is the store's revision. The response waits until the hub has reached it.
     pub fn request_progress(&mut self, stream: StreamId, current_revision: i64) {
         let Some(open) = self.subs.streams.get_mut(stream.0) else { return };
         let revision = current_revision.max(self.revision);
         open.progress_requests.add(revision);
         self.begin_burst(stream.0, revision);
-        self.answer_progress(stream.0);
+        self.respond_to_progress(stream.0);
     }
 
-    /// Advances the clock. At the end of each interval of a stream, its synced watchers with
-    /// `progress_notify` that were sent nothing since the last one get a notification.
+    /// Advances the clock. At the end of each interval of a stream, its synced watchers with `progress_notify` that were sent nothing during that interval get a notification.
     ///
     /// `now` is the time since a fixed origin.
     pub fn tick(&mut self, now: Duration) {
@@ -51,14 +47,14 @@ impl Hub {
 
     fn notify(&mut self, key: Key) {
         let stream = &mut self.subs.streams[key];
-        let takes_notifications = stream.takes_notifications(self.revision);
+        let accepts_notifications = stream.accepts_notifications(self.revision);
         let mut idle = Vec::new();
         for &watcher in stream.watchers.values().flatten() {
             let state = &mut self.subs.watchers[watcher];
             if !state.request.progress_notify {
                 continue;
             }
-            if takes_notifications && state.idle && state.has_reached(self.revision) && state.queue.is_empty()
+            if accepts_notifications && state.idle && state.has_reached(self.revision) && state.queue.is_empty()
             {
                 idle.push(watcher);
             }
@@ -69,8 +65,8 @@ impl Hub {
         }
     }
 
-    /// Answers the waiting progress requests of a stream that can be answered now.
-    pub(crate) fn answer_progress(&mut self, key: Key) {
+    /// Queues the response to those progress requests of a stream that can be satisfied now.
+    pub(crate) fn respond_to_progress(&mut self, key: Key) {
         let Some(stream) = self.subs.streams.get_mut(key) else { return };
         if stream.active == 0 {
             stream.progress_requests.clear();
@@ -93,9 +89,9 @@ impl Hub {
         }
     }
 
-    /// Calls [`Hub::answer_progress`] for every stream with waiting requests.
-    pub(crate) fn answer_all_progress(&mut self) {
+    /// Calls [`Hub::respond_to_progress`] for every stream with waiting requests.
+    pub(crate) fn respond_to_all_progress(&mut self) {
         let awaiting_progress: Vec<Key> = self.awaiting_progress.iter().copied().collect();
-        awaiting_progress.into_iter().for_each(|stream| self.answer_progress(stream));
+        awaiting_progress.into_iter().for_each(|stream| self.respond_to_progress(stream));
     }
 }

@@ -1,7 +1,6 @@
 //! The memory of a stream's queued events.
 //!
-//! A delivery may be in the queues of a thousand watchers of one stream. It counts once, and so does
-//! each of its places in these queues. The entries are in the order in which deliveries were queued. They are sent in about the same order, so the list stays short.
+//! A delivery may be in the queues of a thousand watchers of one stream. Its own memory counts once, and each of its *places* in a queue adds [`PLACE_BYTES`]. The stream keeps one [`Entry`] per delivery, in the order in which they were queued. Deliveries are sent in about the same order, so the list of entries stays short.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,10 +8,10 @@ use std::sync::Arc;
 use crate::delivery::Delivery;
 use crate::queued::QueuedDelivery;
 
-/// The memory of a delivery's place in the queue of one watcher, with that of an entry. A queue may be half empty.
+/// The memory of one place in a watcher's queue, including an [`Entry`]. It is doubled because half of a queue's capacity may be unused.
 pub(crate) const PLACE_BYTES: usize = 2 * (size_of::<QueuedDelivery>() + size_of::<Entry>());
 
-/// An empty list with a larger capacity is freed.
+/// When the list of entries becomes empty, it is freed if its capacity exceeds this.
 const MAX_IDLE_ENTRIES: usize = 64;
 
 /// Invariant: `bytes` is the total weight of the entries with references, and [`PLACE_BYTES`] for each reference.
@@ -40,7 +39,7 @@ impl QueueMemory {
         self.entries.back().is_some_and(|last| last.address == address && last.deliveries > 0)
     }
 
-    /// Adds a reference to `delivery` from one more watcher's queue. Returns its entry.
+    /// Adds a reference to `delivery` from one more watcher's queue. Returns the number of its entry.
     pub(crate) fn add(&mut self, delivery: &Arc<Delivery>) -> u64 {
         self.bytes += PLACE_BYTES;
         if !self.is_last(delivery) {
@@ -54,7 +53,7 @@ impl QueueMemory {
         self.removed + self.entries.len() as u64 - 1
     }
 
-    /// Removes a reference. Returns the memory of its place, and that of the delivery if this was the last one in all streams.
+    /// Removes one reference to a delivery. Returns the memory that the hub has freed: the place in the queue, plus the delivery if no queue of any stream holds it any more.
     pub(crate) fn release(&mut self, queued: QueuedDelivery) -> usize {
         self.bytes -= PLACE_BYTES;
         let entry = &mut self.entries[(queued.entry - self.removed) as usize];

@@ -9,11 +9,11 @@ use crate::turns::Position;
 #[derive(Debug)]
 pub(crate) struct QueuedDelivery {
     pub(crate) delivery: Arc<Delivery>,
-    /// That of the first event that is not sent.
+    /// The position of the first event that is not sent yet.
     pub(crate) position: Position,
-    /// Its entry in the stream's [`QueueMemory`](crate::queue_memory::QueueMemory).
+    /// The number of the delivery's entry in the stream's [`QueueMemory`](crate::queue_memory::QueueMemory).
     pub(crate) entry: u64,
-    /// The number of its [revisions](Delivery::revisions) that are sent.
+    /// How many of the delivery's [revisions](Delivery::revisions) have been sent.
     sent: u32,
     /// The responses that are left for a stream that keeps up: one for each published revision, or one for events from history.
     pub(crate) responses: u32,
@@ -25,7 +25,7 @@ impl QueuedDelivery {
         QueuedDelivery { delivery: Arc::clone(delivery), position, entry, sent: 0, responses }
     }
 
-    /// Whether all its events are sent together.
+    /// Whether all events of the delivery are sent together, and not revision by revision.
     fn is_whole(&self, is_behind: bool) -> bool {
         self.sent == 0 && (is_behind || self.responses == 1)
     }
@@ -38,7 +38,7 @@ impl QueuedDelivery {
         }
     }
 
-    /// Records that the first of these parts is sent. Returns its number of events, and by how many `responses` has fallen.
+    /// Records that the first of the [parts](Self::parts) has been sent. Returns its number of events, and by how much `responses` has decreased.
     pub(crate) fn advance(&mut self, is_behind: bool) -> (usize, u32) {
         let rest = self.parts(is_behind);
         let events = rest[0].events.len();
@@ -49,7 +49,7 @@ impl QueuedDelivery {
         (events, 1)
     }
 
-    /// The number of its events that are not sent.
+    /// The number of events that have not been sent.
     pub(crate) fn unsent_events(&self) -> usize {
         let events = &self.delivery.events;
         events.len() - if self.sent == 0 { 0 } else { events.before(self.position.revision) }

@@ -29,7 +29,7 @@ pub(crate) struct Slot {
 pub(crate) struct Group {
     range: KeyRange,
     filters: Filters,
-    /// The watchers. Their order depends only on the calls.
+    /// The watchers. Their order is deterministic: it depends only on the sequence of additions and removals.
     pub(crate) members: Vec<Key>,
     /// Positions of matching events in the current batch; empty between batches.
     hits: Vec<Range<usize>>,
@@ -52,12 +52,12 @@ impl Group {
     }
 }
 
-/// Searching packed keys for the range of a group takes about as long as looking up the groups of so many keys.
+/// The cost of one binary search in packed deletions for a group's range, in lookups of the groups of a single key.
 const LOOKUPS_PER_SEARCH: usize = 8;
 
 const NO_GROUP: u32 = u32::MAX;
 
-/// The groups of one range by filters.
+/// The groups of one range, one for each set of filters; [`NO_GROUP`] where there is none.
 #[derive(Clone, Copy, Debug)]
 struct Groups([u32; Filters::KINDS]);
 
@@ -124,7 +124,7 @@ impl Registry {
             return Some(moved);
         }
         if self.len == 0 {
-            // All watchers may move to another registry at once, which then needs this memory.
+            // An empty registry frees its memory, since all its watchers may be moving to another registry, which needs as much.
             *self = Registry::default();
         } else if group.members.is_empty() {
             self.remove_group(slot.group);

@@ -61,9 +61,9 @@ impl WatchRequest {
         }
     }
 
-    /// The memory that its watcher occupies in a hub, in bytes.
+    /// The memory that the requested watcher occupies in a hub, in bytes.
     pub fn memory(&self) -> usize {
-        /// Measured with a million watchers of different keys.
+        /// The fixed memory of a watcher, as measured with a million watchers of different keys.
         const WATCHER_BYTES: usize = 600;
         let end = if let KeyRange::Range { end, .. } = &self.range { end.len() } else { 0 };
         WATCHER_BYTES + self.range.start().len() + end
@@ -71,8 +71,7 @@ impl WatchRequest {
 
     /// Converts a client's message.
     ///
-    /// An empty key stands for the smallest one, and unknown filters are ignored. Key and range end are
-    /// copied, because as slices they would keep the connection's read buffer alive as long as the watcher.
+    /// An empty key means the smallest key, and unknown filters are ignored. Key and range end are copied, because as slices they would keep the connection's read buffer alive as long as the watcher.
     pub fn from_message(message: &WatchCreateRequest) -> WatchRequest {
         let key = if message.key.is_empty() { &[0] } else { message.key.as_ref() };
         let end = Bytes::copy_from_slice(&message.range_end);

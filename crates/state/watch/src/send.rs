@@ -11,14 +11,13 @@ use crate::stream::Item;
 use crate::subscriptions::Subscriptions;
 use crate::turns::Position;
 
-/// An empty queue with a larger capacity is freed.
+/// When a watcher's queue becomes empty, it is freed if its capacity exceeds this.
 const MAX_IDLE_CAPACITY: usize = 16;
 
 impl Hub {
     /// The next response to send on the stream, if there is one.
     ///
-    /// A call takes at most one bounded step through history for unsynced watchers. The step may find no
-    /// events, so the result can be `None` while [`Hub::has_more`] is true: yield the thread and call again.
+    /// A call performs at most one bounded step through history for unsynced watchers. The step may find no events, so the result can be `None` while [`Hub::has_more`] is true: yield the thread and call again.
     ///
     /// # Errors
     /// When history cannot be read. No event is lost then, but the member should stop.
@@ -40,7 +39,7 @@ impl Hub {
         open.queued() == 0 || has_waited && open.memory.bytes < self.subs.options.stream_bytes
     }
 
-    /// As [`Hub::next`], but leaves a step that is due for later.
+    /// Like [`Hub::next`], but does not perform a step through history, even if one is due.
     ///
     /// # Errors
     /// As [`Hub::next`], for previous pairs.
@@ -62,7 +61,7 @@ impl Hub {
         Ok(frame)
     }
 
-    /// The responses with events that the stream has yet to send, if it keeps up.
+    /// The number of responses with events that the stream has yet to send, assuming that it keeps up.
     pub fn waiting(&self, stream: StreamId) -> usize {
         self.subs.streams.get(stream.0).map_or(0, |open| open.waiting)
     }
@@ -72,7 +71,7 @@ impl Hub {
         self.subs.streams.get(stream.0).map_or(0, |open| open.active)
     }
 
-    /// Sets whether the client takes responses too slowly, and so gets batches. Only its connection can tell.
+    /// Sets whether the client reads its responses too slowly, and so gets batches. Only the connection can detect that.
     pub fn set_behind(&mut self, stream: StreamId, is_behind: bool) {
         if let Some(open) = self.subs.streams.get_mut(stream.0) {
             open.is_behind = is_behind;
@@ -86,7 +85,7 @@ impl Hub {
 }
 
 impl Subscriptions {
-    /// Takes the stream's turns and other responses in their order, until one gives a frame.
+    /// Returns the stream's next frame: the events of the watcher whose turn it is, or a response without events if that comes first. Entries of removed watchers are skipped.
     fn pop(&mut self, stream: Key, history: &dyn History) -> Result<Option<Frame>, HistoryError> {
         loop {
             let open = &mut self.streams[stream];
@@ -109,7 +108,7 @@ impl Subscriptions {
                     let prefix = Prefix::new(self.identity, revision, NO_WATCHER).created().canceled();
                     Some(Frame::new(prefix, NO_WATCHER, 0, Body::cancel_reason(&reason)))
                 }
-                Item::Compacted { watcher, compact_revision } => self.end(watcher, compact_revision),
+                Item::Compacted { watcher, compact_revision } => self.compaction_response(watcher, compact_revision),
                 Item::Progress { revision, times } => {
                     if times > 1 {
                         open.controls += 1;
@@ -134,7 +133,7 @@ impl Subscriptions {
 
     /// The last response of a watcher whose next revision was compacted. As in etcd, its header has no
     /// revision.
-    fn end(&mut self, watcher: Key, compact_revision: i64) -> Option<Frame> {
+    fn compaction_response(&mut self, watcher: Key, compact_revision: i64) -> Option<Frame> {
         let state = self.watchers.get(watcher)?;
         let (stream, id) = (state.stream, state.id);
         self.remove_watcher(watcher);

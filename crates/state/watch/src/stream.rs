@@ -11,11 +11,10 @@ use crate::queue_memory::QueueMemory;
 use crate::turns::Turns;
 use crate::unsynced::Unsynced;
 
-/// Invariants:
-/// * All watchers that a progress item in `queue` covers were synced at its revision, and it is behind all
-///   their events up to then.
+/// The state of one stream. Invariants:
+/// * All watchers that a progress item in `queue` covers were synced at its revision, and it is sent after all their events up to that revision.
 /// * A response without events is sent before all events that were queued after it. Otherwise its revision would go backwards.
-/// * It is sent after all earlier ones, unless the stream is behind and it covers none of them.
+/// * A response without events is sent after all events that were queued before it, unless the stream is behind and the response does not [cover](Item::covers_events) events.
 /// * While the stream keeps up, published events are sent in the order of their revisions.
 #[derive(Debug, Default)]
 pub(crate) struct Stream {
@@ -24,11 +23,11 @@ pub(crate) struct Stream {
     pub(crate) watchers: BTreeMap<i64, Option<Key>>,
     /// The number of `watchers` that are not `None`.
     pub(crate) active: usize,
-    /// Their [memory](crate::WatchRequest::memory).
+    /// The total [memory](crate::WatchRequest::memory) of the watchers.
     pub(crate) watcher_bytes: usize,
     /// The first candidate for the next id that the hub chooses.
     pub(crate) next_id: i64,
-    /// The responses without events, each with the number of those before it.
+    /// The queued responses without events, each with the value of `barriers` when it was queued.
     pub(crate) queue: VecDeque<(u64, Item)>,
     pub(crate) turns: Turns,
     /// See [`Hub::set_behind`](crate::Hub::set_behind).
@@ -37,15 +36,14 @@ pub(crate) struct Stream {
     pub(crate) waiting: usize,
     /// The highest revision of the published events that were ever queued.
     pub(crate) last_published: i64,
-    /// The number of responses without events that were ever queued. Events that were queued under different
-    /// counts have such a response between them and are sent in separate responses.
+    /// The number of responses without events that were ever queued. Each acts as a barrier: events that were queued before and after it are sent in separate responses.
     pub(crate) barriers: u64,
     /// The highest revision in a control response. It may be ahead of the hub; no progress below it is
     /// reported.
     pub(crate) control_revision: i64,
     /// Whether the queue may contain an [`Item::Progress`].
     pub(crate) may_have_progress: bool,
-    /// The frames that are left of a split delivery, all of one watcher. They are sent first.
+    /// The remaining frames of a delivery that was split, all for one watcher. They are sent before anything else.
     pub(crate) fragments: VecDeque<Frame>,
     /// Whether the last frame was a fragment, whose response has to be completed.
     pub(crate) is_within_response: bool,
@@ -53,7 +51,7 @@ pub(crate) struct Stream {
     pub(crate) unsynced: Unsynced,
     /// The most memory for the events of a step, if there is a limit.
     pub(crate) step_limit: Option<usize>,
-    /// The group whose next step is left to the caller.
+    /// The group whose next step through history the caller must read, and the reason.
     pub(crate) deferred: Option<(Key, Reason)>,
     pub(crate) progress_requests: ProgressRequests,
     /// The number of control responses in `queue`.
@@ -66,7 +64,7 @@ pub(crate) struct Stream {
     /// When the current progress interval ends.
     pub(crate) deadline: Duration,
     /// The number of watchers with `progress_notify`.
-    pub(crate) notified: usize,
+    pub(crate) notify_watchers: usize,
 }
 
 /// A response without events.
@@ -83,7 +81,7 @@ pub(crate) enum Item {
     Canceled {
         id: i64,
         revision: i64,
-        /// None if the client asked for it.
+        /// The reason; `None` if the client requested the cancellation.
         reason: Option<Arc<str>>,
     },
     /// The cancellation of a watcher whose next revision was compacted.
@@ -91,7 +89,7 @@ pub(crate) enum Item {
         watcher: Key,
         compact_revision: i64,
     },
-    /// Progress of the whole stream, the answer to `times` requests.
+    /// Progress of the whole stream, in response to `times` requests.
     Progress {
         revision: i64,
         times: u64,
@@ -104,12 +102,12 @@ pub(crate) enum Item {
 }
 
 impl Item {
-    /// Whether a client concludes from it that it has received earlier events.
+    /// Whether a client concludes from this response that it has received all earlier events.
     fn covers_events(&self) -> bool {
         matches!(self, Item::Compacted { .. } | Item::Progress { .. } | Item::Notify { .. })
     }
 
-    /// Whether the item answers a client's request.
+    /// Whether the item is a control response, which responds to a request of the client.
     pub(crate) fn is_control(&self) -> bool {
         use Item::{Canceled, Created, Progress, Refused};
         matches!(self, Created { .. } | Refused { .. } | Canceled { .. } | Progress { .. })
@@ -119,10 +117,9 @@ impl Item {
 /// Progress requests that wait until all watchers are synced and the hub has reached their revisions.
 #[derive(Debug, Default)]
 pub(crate) struct ProgressRequests {
-    /// The minimum revision of each answer, and the number of requests for it.
+    /// The minimum revision of each response, and the number of requests that it serves.
     requests: VecDeque<(i64, u64)>,
-    /// Minimum progress revisions of watchers that were above the hub's revision when they were created, with
-    /// their number.
+    /// The watchers whose minimum progress revision (`Watcher::floor`) was above the hub's revision at their creation, counted by that revision. No request gets its response until the hub has reached all of them.
     floors: BTreeMap<i64, usize>,
 }
 
@@ -149,7 +146,7 @@ impl ProgressRequests {
         self.requests.clear();
     }
 
-    /// Removes the requests that can be answered at `revision` and returns their number.
+    /// Removes the requests that can get their response at `revision` and returns their number.
     pub(crate) fn take(&mut self, revision: i64) -> u64 {
         while self.floors.first_key_value().is_some_and(|(&floor, _)| floor <= revision) {
             self.floors.pop_first();
@@ -204,9 +201,8 @@ impl Stream {
         });
     }
 
-    /// Whether progress notifications at `revision` may be queued: the client reads its responses, and none of them has
-    /// a higher revision.
-    pub(crate) fn takes_notifications(&self, revision: i64) -> bool {
+    /// Whether progress notifications at `revision` may be queued: the stream has no large backlog, and no control response has reported a higher revision.
+    pub(crate) fn accepts_notifications(&self, revision: i64) -> bool {
         self.queued() <= 2 * self.watchers.len() && self.control_revision <= revision
     }
 
@@ -227,7 +223,7 @@ impl Stream {
         self.queue.front().is_none_or(comes_later).then_some(watcher)
     }
 
-    /// The number of responses without events, and of watchers with events.
+    /// The number of queued responses without events, plus the number of watchers with queued events.
     pub(crate) fn queued(&self) -> usize {
         self.queue.len() + self.turns.len()
     }

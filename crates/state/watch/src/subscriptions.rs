@@ -97,7 +97,7 @@ impl Subscriptions {
         }
     }
 
-    /// Removes a watcher and its queue. The caller handles its id.
+    /// Removes a watcher and its queue. The caller must remove or keep its ID in the stream's map.
     pub(crate) fn remove_watcher(&mut self, key: Key) {
         self.unregister(key);
         let Some(watcher) = self.watchers.remove(key) else { return };
@@ -112,8 +112,8 @@ impl Subscriptions {
         }
         stream.progress_requests.remove_floor(watcher.floor);
         if watcher.request.progress_notify {
-            stream.notified -= 1;
-            if stream.notified == 0 {
+            stream.notify_watchers -= 1;
+            if stream.notify_watchers == 0 {
                 self.deadlines.remove(&(stream.deadline, watcher.stream));
             }
         }

@@ -148,7 +148,7 @@ fn many_stuck_streams_share_one_bound() {
 }
 
 #[test]
-fn watchers_behind_read_history_together() {
+fn unsynced_watchers_read_history_together() {
     let mut store = Memory::default();
     for n in 0..2_000 {
         store.commit(&[Change::Put(format!("key{}", n % 10), "v".into())]);
@@ -307,7 +307,7 @@ fn compacted_watchers_are_canceled_without_a_scan_and_get_no_progress() {
 }
 
 #[test]
-fn the_places_in_the_queues_of_stuck_streams_count_against_the_bound() {
+fn queue_entries_of_stuck_streams_count_against_the_bound() {
     // The least memory of a place.
     const PLACE: usize = 40;
     for (streams, watchers) in [(80, 100), (2_000, 1), (2, 5_000)] {
@@ -326,7 +326,7 @@ fn the_places_in_the_queues_of_stuck_streams_count_against_the_bound() {
 }
 
 #[test]
-fn behind_any_backlog_a_quiet_or_new_watcher_waits_for_one_response_of_each_other_one() {
+fn a_quiet_watcher_waits_for_one_response_per_other_watcher() {
     testkit::seeds::each(0..30, |seed| {
         let mut random = testkit::Random::new(seed);
         let (mut store, mut hub) =

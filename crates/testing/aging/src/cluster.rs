@@ -165,7 +165,7 @@ impl Cluster {
                         self.model.expire(due, now - AUTO_COMPACTIONS[at]).max(self.compacted[at]);
                     schedule.done(host.elapsed(), due);
                 }
-                schedule.note(revision);
+                schedule.sample(revision);
             }
         }
     }

@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use backup::{Archive, Beginning, Control, Plan, Room, Route, Source, Taken};
+use backup::{Archive, DataOrigin, Control, Plan, Budget, Route, Source, PendingFull};
 use controllers::compaction::auto_compaction::Schedule;
 use controllers::{AutoCompaction, backups};
 use parking_lot::Mutex;
 use raft::{Entry, Index, Term};
 use testkit::Random;
-use time_index::{Journal, Moments, Write};
+use time_index::{Journal, TimeIndex, Write};
 
 use crate::checks::AUTO_COMPACTIONS;
 use crate::state::{State, seconds};
@@ -35,7 +35,7 @@ pub(crate) struct Host {
     started: i64,
     random: Mutex<Random>,
     pub clock_error: AtomicI64,
-    pub moments: Moments,
+    pub moments: TimeIndex,
     pub control: Control,
 }
 
@@ -101,8 +101,8 @@ impl Source for Host {
         true
     }
 
-    fn beginning(&self) -> Beginning {
-        Beginning::default()
+    fn beginning(&self) -> DataOrigin {
+        DataOrigin::default()
     }
 
     fn term(&self) -> u64 {
@@ -134,7 +134,7 @@ impl Source for Host {
         self.random.lock().next_u64()
     }
 
-    fn moments(&self) -> &Moments {
+    fn moments(&self) -> &TimeIndex {
         &self.moments
     }
 
@@ -158,21 +158,21 @@ impl Source for Host {
         Ok(Some((term, log.range(position(after)..position(upto)).cloned().collect())))
     }
 
-    async fn take(&self) -> Result<Taken, String> {
+    async fn take(&self) -> Result<PendingFull, String> {
         self.state.flush();
         let taken = apply::snapshot::take(&self.state.backend).unwrap();
         let mut body = taken.write_to(Cursor::new(Vec::new())).unwrap();
         bolt::digest::append(&mut body).unwrap();
         let (size, (send, pieces)) = (body.get_ref().len() as u64, tokio::sync::mpsc::channel(1));
         send.try_send(Ok(body.into_inner().into())).unwrap();
-        Ok(Taken { moment: self.moments.newest(self.time()), meta: taken.meta().clone(), size, pieces })
+        Ok(PendingFull { moment: self.moments.newest(self.time()), meta: taken.meta().clone(), size, pieces })
     }
 
     async fn drill(&self, archive: &Archive, route: Route) -> Result<(), backup::Error> {
         self.state.flush();
         let expected = backups::expected_hash(&self.state.shared.store, &route);
         let restored =
-            backup::rehearse(archive, &route, tempfile::tempdir().unwrap().path(), Room::Unlimited).await?;
+            backup::replay_for_drill(archive, &route, tempfile::tempdir().unwrap().path(), Budget::Unlimited).await?;
         backups::check_drill(expected, &route, &restored).unwrap();
         Ok(())
     }

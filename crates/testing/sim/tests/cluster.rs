@@ -39,7 +39,7 @@ fn clusters_survive_slow_rolled_back_and_cloned_disks() {
 }
 
 #[test]
-fn only_members_with_one_history_work_together_and_a_majority_of_them_always_does() {
+fn only_members_with_the_same_history_form_a_quorum() {
     let sample = Sample::of(1..301);
     let run = |seed| sim::identity::run(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     let stops = sample.seeds.clone().map(run).sum();
@@ -60,14 +60,14 @@ fn a_recovery_keeps_the_writes_that_have_survived_and_repeats_no_revision() {
 }
 
 #[test]
-fn no_procedure_of_an_operator_leaves_two_clusters() {
+fn no_operator_procedure_causes_a_split_brain() {
     run_scenario("operator", 1..21);
     run_scenario("incomplete-restore", 1..5);
     run_scenario("growth", 1..5);
 }
 
 #[test]
-fn no_order_of_starts_founds_a_cluster_beside_its_backups() {
+fn no_start_order_bootstraps_an_empty_cluster_despite_backups() {
     run_scenario("empty-start", 1..41);
 }
 
@@ -77,7 +77,7 @@ fn no_order_of_starts_restores_two_clusters() {
 }
 
 #[test]
-fn a_lost_region_gives_way_to_its_standby_and_a_drill_stops_nothing() {
+fn a_standby_replaces_a_lost_region_and_drills_cause_no_outage() {
     run_scenario("failover", 0..60);
 }
 
@@ -92,12 +92,12 @@ fn the_alarm_names_the_member_whose_data_differ() {
 }
 
 #[test]
-fn a_member_with_an_old_difference_serves_no_keys_and_the_others_go_on() {
+fn a_long_diverged_member_serves_no_keys_while_the_others_continue() {
     run_scenario("old-difference", 1..11);
 }
 
 #[test]
-fn no_member_is_found_to_differ_while_an_empty_store_is_compacted() {
+fn compacting_an_empty_store_reports_no_divergence() {
     run_scenario("emptied-store", 1..9);
 }
 
@@ -155,7 +155,7 @@ fn locks_and_elections_have_one_holder() {
 }
 
 #[test]
-fn a_client_that_gives_up_leaves_no_lock_and_no_work() {
+fn a_canceled_client_leaves_no_lock_and_no_pending_work() {
     run_scenario("abandoned", 1..7);
 }
 
@@ -170,7 +170,7 @@ fn a_forwarded_renewal_goes_to_a_new_leader_at_once() {
 }
 
 #[test]
-fn no_floor_falls_and_no_client_reads_below_its_own() {
+fn compaction_floors_never_decrease_and_bound_each_clients_reads() {
     let (mut all, mut wrong) = (sim::cluster::FloorCounts::default(), Vec::new());
     let sample = Sample::of(1..7);
     testkit::seeds::run(Bounds::of(sample.seeds.clone()), sim::cluster::tenants, |seed, result, _| {
@@ -201,7 +201,7 @@ fn results<T: Send>(name: &str, seeds: Range<u64>, run: fn(u64) -> Result<T, Str
 }
 
 #[test]
-fn a_read_that_misses_the_caches_returns_one_revision_whatever_precedes_its_repetition() {
+fn a_read_retried_after_a_cache_miss_returns_one_revision() {
     let runs = results("cache-misses", 1..21, cache_misses);
     let pursue = |what, count: fn(&MissCounts) -> u64| {
         Sample::of(1..21)
@@ -273,7 +273,7 @@ fn a_deposed_leader_admits_no_machine() {
 
 /// Whatever a disk turns over in log or store, its member starts with all that it had, or comes back without its data.
 #[test]
-fn members_find_damaged_data_and_come_back_without_them() {
+fn members_detect_corrupt_data_and_rejoin_after_a_repair() {
     let (mut repaired, mut wrong) = (0, Vec::new());
     // The range begins near a seed with a repair, which saves time.
     let sample = Sample::of(7..47);
@@ -315,7 +315,7 @@ fn repairs_make_nothing_worse_under_two_faults_at_once() {
 }
 
 #[test]
-fn the_same_seed_is_the_same_history() {
+fn the_same_seed_reproduces_the_same_history() {
     let (mut traces, mut wrong) = (BTreeSet::new(), Vec::new());
     let bounds = Bounds::of(of(1..5));
     let twice = |seed| Ok((sim::cluster::storm(seed)?, sim::cluster::storm(seed)?));

@@ -73,7 +73,7 @@ fn all_64_link_masks_heal_to_one_leader_within_ten_election_timeouts() {
 
 /// Other links may be cut in any direction.
 #[test]
-fn writes_go_on_while_any_majority_is_fully_connected() {
+fn writes_continue_while_any_majority_is_fully_connected() {
     for mask in of(0..64).map(link_mask) {
         let cut = cut_by(mask);
         let works = |a, b| !cut.contains(&(a, b)) && !cut.contains(&(b, a));

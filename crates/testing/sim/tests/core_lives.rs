@@ -13,7 +13,7 @@ fn no_invariant_breaks_under_faults() {
 }
 
 #[test]
-fn the_same_seed_is_the_same_history() {
+fn the_same_seed_reproduces_the_same_history() {
     let mut traces = std::collections::BTreeSet::new();
     for seed in of(1_000..1_030) {
         let (first, second) = (Run::new(seed).execute(), Run::new(seed).execute());

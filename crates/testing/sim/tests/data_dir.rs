@@ -136,7 +136,7 @@ fn lose_power_anywhere(disk: &Disk, first: usize, mut check: impl FnMut(&Disk, b
 }
 
 #[test]
-fn a_loss_of_power_at_any_step_of_a_replacement_leaves_the_old_member_or_the_new_one() {
+fn a_replacement_is_atomic_under_power_loss() {
     for case in cases().step_by(crate::stride()) {
         let disk = Disk::new(&case.old_member());
         case.replace(&disk).unwrap();
@@ -151,7 +151,7 @@ fn a_loss_of_power_at_any_step_of_a_replacement_leaves_the_old_member_or_the_new
 }
 
 #[test]
-fn so_does_an_error_or_a_kill_at_any_step_and_a_loss_of_power_during_the_recovery() {
+fn a_replacement_is_atomic_under_errors_kills_and_interrupted_recovery() {
     for case in cases().filter(|case| matches!(case.why, Replacement::ToCairn | Replacement::Repair(_))) {
         let old = case.old_member();
         for failure in [DiskFailure::Call, DiskFailure::KillInSync] {
@@ -261,7 +261,7 @@ impl Restore {
 }
 
 #[test]
-fn a_loss_of_power_at_any_step_of_a_restore_leaves_the_member_or_a_record_that_stops_an_empty_start() {
+fn power_loss_during_a_restore_never_allows_an_empty_start() {
     for case in Restore::all() {
         let disk = Disk::new(&case.before());
         case.run(&disk).unwrap();
@@ -288,7 +288,7 @@ fn a_loss_of_power_at_any_step_of_a_restore_leaves_the_member_or_a_record_that_s
 }
 
 #[test]
-fn so_does_an_error_or_a_kill_at_any_step_of_a_restore_and_a_loss_of_power_during_its_recovery() {
+fn errors_and_kills_during_a_restore_never_allow_an_empty_start() {
     for case in Restore::all() {
         let before = case.before();
         for failure in [DiskFailure::Call, DiskFailure::KillInSync] {
@@ -311,7 +311,7 @@ fn so_does_an_error_or_a_kill_at_any_step_of_a_restore_and_a_loss_of_power_durin
 }
 
 #[test]
-fn a_loss_of_power_at_any_step_of_a_write_leaves_the_old_value_or_the_new_one() {
+fn a_file_write_is_atomic_under_power_loss() {
     let open =
         |disk: &Disk| DataDir::new(Path::new("/"), None).on(Tree::new(disk.clone(), &["/", "/member"]));
     // Each reason spans several sectors, and an old image has an empty file.

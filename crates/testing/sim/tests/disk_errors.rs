@@ -69,7 +69,7 @@ fn check_next_starts(run: &FailedRun, acknowledged_before: u64, n: u64) -> u64 {
 
 /// After a failed write, sync or rename, of the log or of the store, nothing is acknowledged.
 #[test]
-fn each_call_of_a_run_fails_once() {
+fn an_error_at_any_disk_call_loses_no_acknowledged_entry() {
     for seed in testkit::seeds::of(5..8) {
         let (mut n, mut images) = (0, 0);
         loop {
@@ -88,7 +88,7 @@ fn each_call_of_a_run_fails_once() {
 }
 
 #[test]
-fn each_call_of_a_recovery_fails_once() {
+fn recovery_survives_an_error_at_each_disk_call() {
     let seed = 11;
     let first = fail_at(u64::MAX, &Image::default(), &History::default(), seed);
     let acknowledged = first.disk.acknowledged();

@@ -16,7 +16,7 @@ fn the_bugs_of_both_simulators_need_only_the_feature() {
 }
 
 #[test]
-fn a_find_counts_only_if_its_seed_passes_without_the_bug() {
+fn a_failure_counts_only_if_its_seed_passes_without_the_bug() {
     let find = "found at seed 7: a write was lost";
     assert_eq!(
         confirmed(find, |seed| if seed == "7" { NOTHING } else { "" }.to_owned()),

@@ -271,7 +271,7 @@ fn recover(disk: &Disk, acknowledged: u64, reference: &Reference) -> Outcome<Mem
 
 /// So the new file is synced before it is renamed, and the directory before the log is released.
 #[test]
-fn the_power_fails_at_every_call() {
+fn snapshot_install_survives_power_loss_at_every_disk_call() {
     let (mut images, mut again) = (0, 0);
     let sample = testkit::seeds::each(1..3, |seed| {
         let reference = Reference::new(seed, 40);
@@ -314,7 +314,7 @@ fn the_power_fails_at_every_call() {
 }
 
 #[test]
-fn every_call_fails_once() {
+fn snapshot_install_survives_an_error_at_every_disk_call() {
     let seed = testkit::seeds::of(1..2).start;
     let reference = Reference::new(seed, 40);
     let whole = Disk::new(&Image::default());

@@ -39,7 +39,7 @@ fn steady_requests_at_a_distant_replica_do_not_wait_for_earlier_ones() {
 }
 
 #[test]
-fn a_byte_crosses_any_link_once() {
+fn replication_sends_each_byte_over_a_link_only_once() {
     testkit::seeds::each(0..20, |seed| {
         let mut random = testkit::Random::new(seed);
         let far = Distance {
@@ -89,7 +89,7 @@ fn a_return_to_the_preferred_source_loses_no_write() {
 }
 
 #[test]
-fn the_same_seed_is_the_same_run() {
+fn the_same_seed_reproduces_the_same_run() {
     assert_eq!(run(3, 10).unwrap(), run(3, 10).unwrap());
 }
 

@@ -1,11 +1,11 @@
-//! Inputs that fuzzers have found.
+//! Replays the inputs that fuzzers have found, as regression tests.
 
 use std::path::Path;
 
 /// Calls `run` with each input in the corpus of a fuzz target; see `tests/fuzz`.
 ///
 /// # Panics
-/// If there are none.
+/// If the corpus is missing or empty.
 pub fn corpus(target: &str, mut run: impl FnMut(&[u8])) {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/fuzz/corpus").join(target);
     let mut inputs = 0;

@@ -1,4 +1,4 @@
-//! Real etcd, for tests of what Cairn shares with it.
+//! Runs a real etcd and its etcdctl, for tests of Cairn's compatibility with them.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,15 +12,15 @@ pub fn etcd_directory() -> Option<PathBuf> {
     std::env::var_os("CAIRN_ETCD_BIN_DIR").filter(|directory| !directory.is_empty()).map(PathBuf::from)
 }
 
-/// As [`etcd_directory`], for a test with `#[ignore = "needs etcd"]`. `scripts/test/system` runs those if there is an etcd.
+/// The directory of [`etcd_directory`], for a test with `#[ignore = "needs etcd"]`. `scripts/test/system` runs such tests if etcd is installed.
 ///
 /// # Panics
-/// If there is none.
+/// If `CAIRN_ETCD_BIN_DIR` is not set.
 pub fn etcd_binaries() -> PathBuf {
     etcd_directory().expect("CAIRN_ETCD_BIN_DIR is set; see scripts/install/etcd")
 }
 
-/// A lone etcd. It is killed when this is dropped.
+/// A single-member etcd cluster. Its process is killed when this value is dropped.
 pub struct Etcd {
     binaries: PathBuf,
     _process: Process,
@@ -28,10 +28,10 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Starts it on a data directory, and waits until it serves.
+    /// Starts etcd on a data directory, and waits until it serves.
     ///
     /// # Errors
-    /// Its log.
+    /// Fails if etcd does not become ready. The error contains its log.
     pub fn start(binaries: &Path, data: &Path) -> Result<Etcd> {
         let member = Member::new("default", data)?;
         let process = member.launch(&binaries.join("etcd"), &[]).spawn()?;
@@ -39,26 +39,26 @@ impl Etcd {
         Ok(Etcd { binaries: binaries.to_owned(), _process: process, member })
     }
 
-    /// A command of etcdctl.
+    /// An etcdctl command without arguments, whose endpoint is this etcd.
     pub fn etcdctl(&self) -> Command {
         let mut command = Command::new(self.binaries.join("etcdctl"));
         command.env("ETCDCTL_API", "3").env("ETCDCTL_ENDPOINTS", self.member.client.url());
         command
     }
 
-    /// The output of etcdctl for this command line.
+    /// Runs etcdctl against this etcd, and returns its standard output.
     ///
     /// # Panics
-    /// If it fails.
+    /// If the command fails.
     pub fn ctl(&self, arguments: &[&str]) -> String {
         output(self.etcdctl().args(arguments))
     }
 }
 
-/// The output of a command.
+/// Runs a command, and returns its standard output.
 ///
 /// # Panics
-/// If it fails.
+/// If the command fails.
 pub fn output(command: &mut Command) -> String {
     let output = command.output().expect("the command runs");
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));

@@ -1,4 +1,4 @@
-//! Golden scripts: commands, and their whole output as the assertion.
+//! Golden tests: a script lists commands, and their whole expected output follows after `---`.
 //!
 //! ```text
 //! # A read below a tombstone still sees the old value.
@@ -7,18 +7,17 @@
 //! a=1
 //! ```
 //!
-//! Empty lines separate blocks, which share a session. `UPDATE_GOLDEN=1` writes the output anew; review the difference
-//! before you commit it.
+//! Empty lines separate a script into *blocks*. The blocks of one script share a *session*, which is the state under test. `UPDATE_GOLDEN=1` rewrites the expected output; review the difference before you commit it.
 
 use std::fs;
 use std::path::Path;
 
-/// Runs each script in `tests/golden` of the package under test, line by line. `run` returns what a line prints.
+/// Runs each script in `tests/golden` of the package under test, line by line. `start` creates a script's session, and `run` executes one line and returns its output.
 ///
 /// # Panics
-/// If a script ends otherwise than it says, or there is none.
+/// If a script's output differs from its expected output, or if there are no scripts.
 pub fn lines<S>(start: impl Fn() -> S, mut run: impl FnMut(&mut S, &str) -> String) {
-    blocks(start, |session, block| block.lines().map(|line| ended(run(session, line))).collect());
+    blocks(start, |session, block| block.lines().map(|line| with_final_newline(run(session, line))).collect());
 }
 
 /// As [`lines`], for scripts with several commands in a line, separated by semicolons.
@@ -26,7 +25,7 @@ pub fn lines<S>(start: impl Fn() -> S, mut run: impl FnMut(&mut S, &str) -> Stri
 /// # Panics
 /// As [`lines`].
 pub fn commands<S>(start: impl Fn() -> S, mut run: impl FnMut(&mut S, &str) -> String) {
-    lines(start, |session, line| line.split(';').map(|one| ended(run(session, one.trim()))).collect());
+    lines(start, |session, line| line.split(';').map(|command| with_final_newline(run(session, command.trim()))).collect());
 }
 
 /// As [`lines`], but `run` gets all commands of a block.
@@ -39,25 +38,25 @@ pub fn blocks<S>(start: impl Fn() -> S, mut run: impl FnMut(&mut S, &str) -> Str
         fs::read_dir("tests/golden").expect("scripts").map(|file| file.expect("a script").path()).collect();
     paths.sort();
     assert!(!paths.is_empty(), "there are no scripts");
-    let wrong = paths.iter().filter_map(|path| {
-        // For a command that panics.
+    let differences = paths.iter().filter_map(|path| {
+        // If a command panics, this line shows in which script.
         println!("{}", path.display());
         let mut session = start();
         compare(path, &replay(&read(path), |block| run(&mut session, block)), is_update())
     });
-    let wrong: Vec<String> = wrong.collect();
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    let differences: Vec<String> = differences.collect();
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-/// Runs one script, whose blocks have nothing in common.
+/// Runs one script whose blocks are independent, and so need no session.
 ///
 /// # Panics
-/// If it ends otherwise than it says.
+/// If the output differs from the script's expected output.
 pub fn script(path: &str, run: impl FnMut(&str) -> String) {
     file(path, &replay(&read(Path::new(path)), run));
 }
 
-/// Compares a whole file with the expected text.
+/// Compares `actual` with the whole golden file at `path`.
 ///
 /// # Panics
 /// If they differ.
@@ -75,12 +74,12 @@ fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// Ends the last line.
-fn ended(text: String) -> String {
+/// Appends a newline, unless the text is empty or already ends with one.
+fn with_final_newline(text: String) -> String {
     if text.is_empty() || text.ends_with('\n') { text } else { text + "\n" }
 }
 
-/// The script with the present output of its commands.
+/// Runs a script, and returns its text with the expected output replaced by the actual output.
 fn replay(script: &str, mut run: impl FnMut(&str) -> String) -> String {
     let blocks = script.trim_end().split("\n\n").map(|block| {
         let commands = block.split("\n---").next().unwrap_or_default();
@@ -93,7 +92,7 @@ fn replay(script: &str, mut run: impl FnMut(&str) -> String) -> String {
     blocks.collect::<Vec<_>>().join("\n\n") + "\n"
 }
 
-/// The difference between a file and its text, which is written instead if `update` is set.
+/// Describes how the golden file differs from `actual`, if it does. If `update` is set, first overwrites the file with `actual`.
 fn compare(path: &Path, actual: &str, update: bool) -> Option<String> {
     if update {
         fs::write(path, actual).expect("golden files can be written");
@@ -109,18 +108,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn output_is_replaced_and_the_rest_stays() {
+    fn replay_replaces_the_output_and_keeps_commands_and_comments() {
         let script = "# Why.\n\nput a\nput b\n---\nold\n\n# None.\nquiet\n---\nold\nlines\n";
         let seen = replay(script, |block| block.replace("put", "has").replace("quiet", ""));
         assert_eq!(seen, "# Why.\n\nput a\nput b\n---\nhas a\nhas b\n\n# None.\nquiet\n");
     }
 
     #[test]
-    fn a_difference_is_told_until_the_file_is_updated() {
+    fn a_difference_is_reported_until_the_file_is_updated() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("script.txt");
         fs::write(&path, "a\nb\n").expect("a file");
-        assert!(compare(&path, "a\nc\n", false).is_some_and(|told| told.contains("from line 2 on")));
+        assert!(compare(&path, "a\nc\n", false).is_some_and(|message| message.contains("from line 2 on")));
         assert!(compare(&path, "a\nb", false).is_some(), "the last line has an end");
         assert_eq!(compare(&path, "a\nc\n", true), None);
         assert_eq!(read(&path), "a\nc\n");

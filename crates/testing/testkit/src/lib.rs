@@ -1,15 +1,15 @@
-//! What the tests of all crates share.
+//! Test helpers that all crates share.
 //!
 //! | to | use |
 //! |---|---|
-//! | compare a whole trace with a file | [`golden`]: a new test is a list of verbs |
+//! | compare a whole trace with a file | [`golden`], in which a test is a script of commands |
 //! | draw numbers that a seed repeats | [`Random`] |
-//! | run many seeds, and the one that failed again | [`seeds`] |
+//! | run many seeds, and replay one that failed | [`seeds`] |
 //! | repeat what fuzzers have found | [`corpus()`] |
-//! | start servers that end with the test | [`Member`] for the command line, [`Process`], [`Etcd`] |
+//! | start servers that are killed when the test ends | [`Member`] for the command line, [`Process`], [`Etcd`] |
 //! | wait for another thread | [`wait_until`] |
 //!
-//! `cairn-raft` and `cairn-raft-io` have their own, since strangers run their tests without this crate.
+//! `cairn-raft` and `cairn-raft-io` have their own helpers, since they are published and their tests must run without this crate.
 
 mod corpus;
 mod etcd;

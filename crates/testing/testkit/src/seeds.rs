@@ -1,5 +1,6 @@
-//! Runs of many seeds. A test runs the first tenth of its seeds. `SEEDS=all` runs all, and `SEEDS=5000` so many from the
-//! first one on. A seed that fails is printed, and `SEED=7 cargo test …` runs it alone.
+//! Runs a randomized test with many seeds.
+//!
+//! By default, a test runs the first tenth of its seeds. `SEEDS=all` runs all of them, and `SEEDS=5000` runs 5,000 seeds, starting at the first. A seed that fails is printed, and `SEED=7 cargo test …` replays it alone.
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -7,35 +8,35 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The part of a test's seeds that runs.
+/// The subset of a test's seeds that is run.
 pub struct Sample {
-    /// These seeds.
+    /// The seeds to run.
     pub seeds: Range<u64>,
-    /// Whether `SEED` has selected a single one.
+    /// Whether `SEED` has selected a single seed.
     pub is_replay: bool,
+    /// The number of seeds that the test has in total.
     all: u64,
 }
 
 impl Sample {
-    /// A tenth of `all`, or the seeds that the environment names.
+    /// Selects the first tenth of `all`, or the seeds that `SEED` and `SEEDS` specify.
     ///
     /// # Panics
-    /// If the environment names no numbers.
+    /// If `SEED` is not a number, or if `SEEDS` is neither a number nor `all`.
     pub fn of(all: Range<u64>) -> Sample {
         let number = |name: &str| {
             let text = std::env::var(name).ok()?;
             Some(text.parse::<u64>().unwrap_or_else(|_| panic!("{name}={text} is no number")))
         };
-        let (named, length) = (number("SEED"), all.end - all.start);
+        let (first_seed, length) = (number("SEED"), all.end - all.start);
         let are_all = std::env::var("SEEDS").is_ok_and(|seeds| seeds == "all");
         let count = if are_all { Some(length) } else { number("SEEDS") };
-        let count = count.unwrap_or(if named.is_some() { 1 } else { (length / 10).max(1) });
-        let first = named.unwrap_or(all.start);
-        Sample { seeds: first..first + count, all: length, is_replay: named.is_some() && count == 1 }
+        let count = count.unwrap_or(if first_seed.is_some() { 1 } else { (length / 10).max(1) });
+        let first = first_seed.unwrap_or(all.start);
+        Sample { seeds: first..first + count, all: length, is_replay: first_seed.is_some() && count == 1 }
     }
 
-    /// Asserts that the runs have reached their subject. With all seeds, `count` must exceed `floor`. Fewer seeds vary more, so
-    /// they must exceed half of their share. Only the replay of one seed is exempt.
+    /// Asserts that the runs covered the case `what`, which occurred `count` times. With all seeds, `count` must exceed `floor`. A smaller sample varies more, so it must exceed only half of its proportional share of `floor`. The replay of a single seed is exempt.
     ///
     /// # Panics
     /// If the count is too low.
@@ -48,14 +49,13 @@ impl Sample {
         println!("{report}");
     }
 
-    /// As [`Sample::reached`], for a subject so rare that any change of a schedule could take it out of the sample. While the count
-    /// is zero, `run` gets the next of the test's seeds, and returns its count.
+    /// Like [`Sample::reached`], for a case so rare that any change to the simulation could remove it from the sample. While `count` is zero, extends the sample: `run` gets the test's next seed, and returns how often the case occurred.
     #[track_caller]
     pub fn pursue(mut self, what: &str, mut count: u64, floor: u64, run: impl Fn(u64) -> u64) {
         let is_whole = |sample: &Sample| sample.seeds.end - sample.seeds.start >= sample.all;
         let floor = if is_whole(&self) { floor } else { 0 };
         while count == 0 && !self.is_replay && !is_whole(&self) {
-            let _told = Told(self.seeds.end);
+            let _hint = ReplayHint(self.seeds.end);
             count = run(self.seeds.end);
             self.seeds.end += 1;
         }
@@ -63,7 +63,7 @@ impl Sample {
     }
 }
 
-/// The seeds of the [`Sample`].
+/// The seeds that [`Sample::of`] selects from `all`.
 pub fn of(all: Range<u64>) -> Range<u64> {
     Sample::of(all).seeds
 }
@@ -72,16 +72,16 @@ pub fn of(all: Range<u64>) -> Range<u64> {
 pub fn each(all: Range<u64>, mut run: impl FnMut(u64)) -> Sample {
     let sample = Sample::of(all);
     for seed in sample.seeds.clone() {
-        let _told = Told(seed);
+        let _hint = ReplayHint(seed);
         run(seed);
     }
     sample
 }
 
-/// Prints a seed if its run panics.
-struct Told(u64);
+/// A guard that prints how to replay its seed if it is dropped during a panic.
+struct ReplayHint(u64);
 
-impl Drop for Told {
+impl Drop for ReplayHint {
     fn drop(&mut self) {
         if std::thread::panicking() {
             println!("SEED={} runs this one alone", self.0);
@@ -89,14 +89,14 @@ impl Drop for Told {
     }
 }
 
-/// Bounds of a run of many seeds on several threads.
+/// The limits of a search that runs many seeds on several threads.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     /// The first seed.
     pub from: u64,
     /// The largest number of runs.
     pub seeds: u64,
-    /// Threads.
+    /// The number of threads.
     pub jobs: usize,
     /// The time after which no run starts.
     pub time: Option<Duration>,
@@ -105,15 +105,14 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    /// These seeds, on all cores, until one fails.
+    /// Limits that run these seeds on all cores, until one fails.
     pub fn of(seeds: Range<u64>) -> Bounds {
         let jobs = std::thread::available_parallelism().map_or(1, usize::from);
         Bounds { from: seeds.start, seeds: seeds.end - seeds.start, jobs, time: None, failures: 1 }
     }
 }
 
-/// Runs seeds until one of the bounds is reached. `add` gets each seed with its result and its processor time, one after
-/// the other but in no order. A panic is a failure.
+/// Runs seeds until one of the bounds is reached. `add` receives each seed with its result and its CPU time. The calls of `add` are serialized, but not ordered by seed. A panic counts as a failure.
 pub fn run<T>(
     bounds: Bounds,
     run: impl Fn(u64) -> Result<T, String> + Sync,
@@ -134,7 +133,7 @@ pub fn run<T>(
                 let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
                 Err(format!("panic: {}", text.unwrap_or_default()))
             });
-            // Real time would include the other threads of this machine.
+            // CPU time is preferred, because wall-clock time depends on the machine's other load.
             let took = cpu_time().zip(cpu).map_or(began.elapsed(), |(now, before)| now - before);
             let (add, failures) = &mut *added.lock().unwrap_or_else(PoisonError::into_inner);
             *failures += usize::from(result.is_err());
@@ -149,7 +148,7 @@ pub fn run<T>(
     });
 }
 
-/// Runs seeds until one fails. Returns how many that took, and the failure.
+/// Runs seeds until one fails. Returns the position of the first failing seed, counted from 1, and its error.
 pub fn hunt<T>(bounds: Bounds, run: impl Fn(u64) -> Result<T, String> + Sync) -> Option<(u64, String)> {
     let mut found = Vec::new();
     self::run(Bounds { failures: 1, ..bounds }, run, |seed, result, _| {
@@ -169,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_replay_may_miss_its_subject() {
+    fn only_a_replay_is_exempt_from_the_coverage_floor() {
         for (runs, floor, least) in [(100, 60, 61), (10, 60, 4), (1, 60, 1), (10, 0, 1)] {
             let sample = Sample { seeds: 0..runs, all: 100, is_replay: false };
             sample.reached("events", least, floor);
@@ -179,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rare_subject_is_pursued_to_the_last_seed() {
+    fn the_sample_grows_until_a_rare_case_occurs() {
         let sample = || Sample { seeds: 0..2, all: 20, is_replay: false };
         sample().pursue("events", 1, 5, |_| unreachable!());
         sample().pursue("events", 0, 5, |seed| u64::from(seed == 19));
@@ -197,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn each_seed_runs_once_whatever_the_others_do() {
+    fn each_seed_runs_once_although_other_seeds_panic() {
         let mut sum = 0;
         let panics = |seed: u64| if seed.is_multiple_of(9) { panic!("{seed}") } else { Ok(seed) };
         let bounds = Bounds { failures: usize::MAX, ..Bounds::of(0..100) };

@@ -1,13 +1,13 @@
-//! Waiting for what happens on other threads.
+//! Lets a test wait for a change that another thread or process makes.
 
 use std::time::{Duration, Instant};
 
 use crate::TIMEOUT;
 
-/// Waits for a condition that has no event.
+/// Polls `condition` until it returns true. `what` describes the condition in the panic message.
 ///
 /// # Panics
-/// If it does not hold within [`TIMEOUT`].
+/// If the condition does not hold within [`TIMEOUT`].
 pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let began = Instant::now();
     while !condition() {

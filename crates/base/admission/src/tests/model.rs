@@ -44,8 +44,8 @@ impl Call {
             return self.steps > 0;
         }
         let is_ended = match self.resource {
-            Resource::Requests => budget.gives_up_sender(&self.client.connection, self.idle),
-            _ => budget.gives_up_reader(&self.client.connection, self.idle),
+            Resource::Requests => budget.should_cancel_upload(&self.client.connection, self.idle),
+            _ => budget.should_cancel_response(&self.client.connection, self.idle),
         };
         assert!(!is_ended || self.pause.is_none(), "seed {seed}: a client that makes progress is cut off");
         // The largest call needs a quarter of the limit.
@@ -125,7 +125,7 @@ fn run(seed: u64, seen: &mut Seen) {
 }
 
 #[test]
-fn only_shortage_refuses_no_call_starves_and_progress_is_never_cut_off() {
+fn random_workloads_see_no_needless_refusal_starvation_or_cancellation() {
     let mut seen = Seen::default();
     (0..20).for_each(|seed| run(seed, &mut seen));
     assert!(seen.waited > 0 && seen.refused > 0 && seen.ended > 0, "{seen:?}");

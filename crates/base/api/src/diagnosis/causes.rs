@@ -20,14 +20,14 @@ const SHARED: [Kind; 9] = [
     Kind::PeerCredentialMissing,
 ];
 
-/// What members report about a peer.
+/// The problems that members report about a peer.
 const OF_PEER: [Kind; 3] = [Kind::MemberDisconnected, Kind::BadLink, Kind::MemberBehind];
 
-/// Each cause once, the worst first.
+/// Returns one entry for each cause, the most severe first. A missing leader and a full quota absorb the problems that accompany them.
 pub fn causes(reports: &[Report]) -> Vec<Cause> {
     let mut found = merged(reports);
     for report in reports {
-        add_silence(&mut found, report, reports);
+        add_missing_overview(&mut found, report, reports);
     }
     if let Some(at) =
         found.iter().position(|one| one.is(&[Kind::NoLeader])).filter(|_| leader(reports).is_none())
@@ -35,7 +35,7 @@ pub fn causes(reports: &[Report]) -> Vec<Cause> {
         let mut outage = found.remove(at);
         let parts = [Kind::MemberDisconnected, Kind::MemberDown, Kind::ReplicaBehind];
         for part in found.extract_if(.., |one| one.is(&parts)) {
-            // The advice about one absent member assumes a quorum.
+            // The usual advice about an absent member assumes a quorum. So its line is left out if it has other details.
             let is_absent = reports.iter().any(|one| one.name == part.problem.subject && !one.is_up(reports));
             outage.details.extend((!is_absent || part.details.is_empty()).then(|| part.line()));
             outage.details.extend(part.details);
@@ -45,7 +45,7 @@ pub fn causes(reports: &[Report]) -> Vec<Cause> {
     if let Some(at) = found.iter().position(|one| one.is(&[Kind::QuotaReached])) {
         let mut full = found.remove(at);
         found.retain(|one| !one.is(&[Kind::QuotaNearlyReached]));
-        full.details.extend(alarmed(reports));
+        full.details.extend(describe_quota_alarms(reports));
         let parts = [Kind::NotCompacted, Kind::TenantShortOfSpace];
         full.details.extend(found.extract_if(.., |one| one.is(&parts)).map(|one| one.line()));
         found.insert(0, full);
@@ -55,6 +55,7 @@ pub fn causes(reports: &[Report]) -> Vec<Cause> {
     found.into_iter().map(Entry::finish).collect()
 }
 
+/// A [`Cause`] while it is being assembled.
 struct Entry<'a> {
     problem: Problem,
     /// See [`subjects`].
@@ -72,6 +73,7 @@ impl<'a> Entry<'a> {
         is_among(&self.problem, kinds)
     }
 
+    /// This entry as one line among the details of another entry.
     fn line(&self) -> String {
         let subjects = Vec::from_iter(self.subjects.iter().map(String::as_str));
         let names = if subjects.is_empty() { &self.reporters } else { &subjects };
@@ -96,7 +98,7 @@ impl<'a> Entry<'a> {
 }
 
 impl Cause {
-    /// The names under which it is listed: its subjects, or else its reporters.
+    /// The names under which the cause is listed: its subjects, or else its reporters.
     pub fn names(&self) -> &[String] {
         if self.subjects.is_empty() { &self.reporters } else { &self.subjects }
     }
@@ -106,7 +108,7 @@ fn is_among(problem: &Problem, kinds: &[Kind]) -> bool {
     kinds.iter().any(|kind| problem.is(*kind))
 }
 
-/// What tells a problem from others of its name, and whether the texts of further reporters add facts.
+/// Returns the key under which problems of one name are merged, and whether the texts of further reporters add facts and should be kept as details.
 fn identity(problem: &Problem, subjects: &[&str], reports: &[Report]) -> (String, bool) {
     let subject = problem.subject.as_str();
     let is_link = || reports.iter().any(|one| one.name == subject && one.is_up(reports));
@@ -123,10 +125,10 @@ fn identity(problem: &Problem, subjects: &[&str], reports: &[Report]) -> (String
     }
 }
 
-/// An entry for each name, severity and identity. A read replica reports as a warning what is an error elsewhere.
+/// Merges the problems into one entry for each name, severity and [`identity`]. Severity counts because a read replica reports as a warning what is an error elsewhere.
 fn merged<'a>(reports: &[Report<'a>]) -> Vec<Entry<'a>> {
     let mut problems = all(reports);
-    // The first text is shown. Those with a command have the most exact advice, and a member that has room may be the only one.
+    // Each entry shows the text of its first problem, so the best advice is sorted first. A problem with a command has the most exact advice. `cairn alarm disarm` comes after other commands, because the member that advises it may be the only one with free space.
     problems.sort_by_key(|(_, one)| (one.command.is_empty(), one.command == "cairn alarm disarm"));
     let mut places: BTreeMap<(String, Severity, String), usize> = BTreeMap::new();
     let (mut found, mut shown) = (Vec::new(), BTreeSet::new());
@@ -151,13 +153,13 @@ fn merged<'a>(reports: &[Report<'a>]) -> Vec<Entry<'a>> {
     found
 }
 
-/// Adds why a member has sent no overview: to the entry about its connection, or else as an entry of its own.
-fn add_silence<'a>(found: &mut Vec<Entry<'a>>, report: &Report<'a>, reports: &[Report]) {
-    let Err(why) = report.said else { return };
+/// If a member has sent no overview, adds the reason: to the entry about its lost connection, or else as an entry of its own.
+fn add_missing_overview<'a>(found: &mut Vec<Entry<'a>>, report: &Report<'a>, reports: &[Report]) {
+    let Err(why) = report.overview else { return };
     let is_about = |one: &Entry| one.is(&OF_PEER) && one.subjects.contains(report.name);
     let is_disconnected = |one: &Entry| is_about(one) && one.is(&[Kind::MemberDisconnected]);
     if !report.is_up(reports) {
-        // The links of a member that hangs stall before they close.
+        // A hanging member's links stall before they close. Drop those symptoms, and keep only the disconnection.
         found.retain(|one| !is_about(one) || is_disconnected(one));
     }
     if let Some(entry) = found.iter_mut().find(|one| is_disconnected(one)) {
@@ -174,7 +176,7 @@ fn add_silence<'a>(found: &mut Vec<Entry<'a>>, report: &Report<'a>, reports: &[R
 }
 
 /// Names the members that have reached their quota, if there are several.
-fn alarmed(reports: &[Report]) -> Option<String> {
+fn describe_quota_alarms(reports: &[Report]) -> Option<String> {
     let alarms = overviews(reports).flat_map(|one| &one.alarms);
     let name = |id: u64| {
         reports.iter().find(|one| one.id == id).map_or(format!("{id:x}"), |one| one.name.to_owned())

@@ -1,12 +1,14 @@
-//! The replicas that the members know of.
+//! Finds the replicas of a cluster, and their problems, in the overviews of the members.
+//!
+//! Each replica reports every second to its *source*, the server that it copies from. Overviews include these reports. A report's `silence` is its age in seconds.
 
 use std::collections::BTreeMap;
 
 use crate::cairnpb::{OverviewResponse, Problem, Replica};
 use crate::problems::Kind;
 
-/// The seconds without a report after which a replica may have been replaced. It reports every second.
-const SILENT: f64 = 4.0;
+/// After this many seconds without a report, a replica counts as silent, and may have been replaced.
+const SILENT_SECONDS: f64 = 4.0;
 
 /// The newest report of each replica, by ID and name, since copies of a data directory share an ID.
 pub fn newest<'a>(overviews: &[&'a OverviewResponse]) -> BTreeMap<(u64, &'a str), &'a Replica> {
@@ -15,15 +17,14 @@ pub fn newest<'a>(overviews: &[&'a OverviewResponse]) -> BTreeMap<(u64, &'a str)
         let known = replicas.entry((replica.id, &replica.name)).or_insert(replica);
         *known = if replica.silence < known.silence { replica } else { known };
     }
-    // A replica that has become a member, or has returned without its data, has its name and another ID. One that a
-    // Deployment has replaced has left its client URL to others.
-    let reporting = Vec::from_iter(replicas.values().copied().filter(|one| one.silence < SILENT));
+    // Drop silent replicas that were replaced. One that was promoted, or restarted without its data, reappears with the same name and another ID. One that a Kubernetes Deployment has replaced shares its client URL with its successor.
+    let reporting = Vec::from_iter(replicas.values().copied().filter(|one| one.silence < SILENT_SECONDS));
     let is_replaced = |gone: &Replica| {
         let is_shared = |url: &String| !url.contains("//localhost:") && gone.client_urls.contains(url);
         overviews.iter().any(|one| one.name == gone.name)
             || reporting.iter().any(|one| one.name == gone.name || one.client_urls.iter().any(is_shared))
     };
-    replicas.retain(|_, replica| replica.silence < SILENT || !is_replaced(replica));
+    replicas.retain(|_, replica| replica.silence < SILENT_SECONDS || !is_replaced(replica));
     replicas
 }
 
@@ -32,18 +33,18 @@ pub fn lag(replica: &Replica) -> String {
     if replica.lag < 1.0 { format!("{:.0} ms", replica.lag * 1e3) } else { format!("{:.1} s", replica.lag) }
 }
 
-/// The newest reports of the replicas that have sent none of the overviews.
-pub(super) fn unasked<'a>(overviews: &[&'a OverviewResponse]) -> Vec<&'a Replica> {
+/// The newest reports of the replicas that were not queried directly, and so have no overview of their own.
+pub(super) fn not_queried<'a>(overviews: &[&'a OverviewResponse]) -> Vec<&'a Replica> {
     let has_responded = |id| overviews.iter().any(|one| one.header.unwrap_or_default().member_id == id);
     newest(overviews).into_values().filter(|replica| !has_responded(replica.id)).collect()
 }
 
-/// The problems of the [`unasked`] replicas, each with the replica's name.
+/// The problems of the [`not_queried`] replicas, each with the replica's name.
 pub(super) fn problems<'a>(overviews: &[&'a OverviewResponse]) -> Vec<(&'a str, Problem)> {
     let of_one = |replica: &'a Replica| {
         let name = replica.name.as_str();
         let late = (!replica.is_current).then(|| match replica.silence {
-            SILENT.. => format!(
+            SILENT_SECONDS.. => format!(
                 "Replica {name} has not reported to its source for {:.0} s. It is stopped or disconnected.",
                 replica.silence
             ),
@@ -58,5 +59,5 @@ pub(super) fn problems<'a>(overviews: &[&'a OverviewResponse]) -> Vec<(&'a str, 
         let late = late.map(|text| Kind::ReplicaBehind.with(text).about(name));
         late.into_iter().chain(replica.problems.clone()).map(move |one| (name, one))
     };
-    unasked(overviews).into_iter().flat_map(of_one).collect()
+    not_queried(overviews).into_iter().flat_map(of_one).collect()
 }

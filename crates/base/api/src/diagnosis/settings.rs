@@ -1,7 +1,6 @@
 //! Finds lasting differences in the [settings that clients can notice](crate::settings::noticed_by_clients).
 //!
-//! A rolling change restarts one process after the other. So a difference is lasting once no member has started for [`LASTING`]
-//! seconds. For the difference of a replica, no replica may have started either.
+//! A rolling change restarts one process after the other, so settings may differ for a while. A difference is reported only once all members have run for [`SETTLED_SECONDS`] seconds. If a replica differs, all replicas must have run that long too.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +9,7 @@ use crate::cairnpb::{OverviewResponse, Problem};
 use crate::problems::Kind;
 
 /// The longest pause between two restarts of a rolling change, in seconds.
-const LASTING: i64 = 600;
+const SETTLED_SECONDS: i64 = 600;
 
 struct Process<'a> {
     name: &'a str,
@@ -35,18 +34,18 @@ impl<'a> Process<'a> {
 /// A problem for each setting in which a process differs from most members, with the name of that process.
 pub(super) fn differences<'a>(reports: &[Report<'a>]) -> Vec<(&'a str, Problem)> {
     let responding = |is_replica: bool| {
-        let named = reports.iter().filter_map(|report| Some((report.name, report.said.ok()?)));
+        let named = reports.iter().filter_map(|report| Some((report.name, report.overview.ok()?)));
         named.filter(move |(_, own)| own.is_replica == is_replica).map(|(name, own)| Process::of(name, own))
     };
     let members = Vec::from_iter(responding(false));
-    // The last report of a replica that is gone does not age.
+    // Skip replicas that are not current: the uptime in the last report of a stopped replica never grows.
     let reported =
-        replicas::unasked(&Vec::from_iter(overviews(reports))).into_iter().filter(|one| one.is_current);
+        replicas::not_queried(&Vec::from_iter(overviews(reports))).into_iter().filter(|one| one.is_current);
     let reported =
         reported.map(|one| Process { name: &one.name, uptime: one.uptime, settings: &one.client_settings });
     // A replica of 0.8.0 reports neither settings nor its uptime.
     let replicas = Vec::from_iter(responding(true).chain(reported).filter(|one| !one.settings.is_empty()));
-    let is_settled = |group: &&Vec<Process>| group.iter().all(|one| one.uptime >= LASTING);
+    let is_settled = |group: &&Vec<Process>| group.iter().all(|one| one.uptime >= SETTLED_SECONDS);
     let leader = leader(reports).map(|(name, _)| name);
 
     let mut found = Vec::new();

@@ -24,8 +24,7 @@ const OF_PROCESS: [Kind; 7] = [
     Kind::SettingsDiffer,
 ];
 
-/// The members and replicas that have a problem of [`super::all`], by name. Empty if the problem is that of its reporter, or of
-/// the whole cluster.
+/// The names of the members and replicas that a problem from [`super::all`] is about. Empty if the problem is about its reporter, or about the whole cluster.
 pub fn subjects<'a>(reporter: &'a str, problem: &'a Problem, reports: &[Report]) -> Vec<&'a str> {
     let subject = problem.subject.as_str();
     if subject.is_empty() || !OF_LINK.iter().chain(&OF_PROCESS).any(|kind| problem.is(*kind)) {
@@ -58,7 +57,7 @@ pub(super) fn assign(reporter: &str, problem: &mut Problem, reports: &[Report]) 
     problem.subject = name;
 }
 
-/// Whether a problem may be the fault of either end. The links of a member that is down are not.
+/// Whether a problem is about a link, so that either end may be at fault. A lost link to a member that is down does not count.
 fn is_link(reporter: &str, problem: &Problem, reports: &[Report]) -> bool {
     let is_up = || reports.iter().any(|one| one.name == problem.subject && one.is_up(reports));
     let is_of_link = OF_LINK.iter().any(|kind| problem.is(*kind));
@@ -81,7 +80,7 @@ fn far_ends<'a>(name: &str, fault: &Problem, reports: &[Report<'a>]) -> BTreeSet
     let is_alike = |one: &Problem| one.is(Kind::SecretDiffers) == fault.is(Kind::SecretDiffers);
     let mut ends = BTreeSet::new();
     for report in reports {
-        let problems = report.said.iter().flat_map(|own| &own.problems);
+        let problems = report.overview.iter().flat_map(|own| &own.problems);
         for problem in problems.filter(|one| is_alike(one) && is_link(report.name, one, reports)) {
             if report.name == name {
                 ends.insert(problem.subject.as_str());

@@ -20,7 +20,7 @@ fn shown(overviews: &[OverviewResponse]) -> Vec<String> {
         id: at as u64 + 1,
         name,
         peer_urls: &urls,
-        said: overviews.get(at).ok_or("silent"),
+        overview: overviews.get(at).ok_or("silent"),
         is_reachable: at < overviews.len(),
     };
     let reports = Vec::from_iter(["m1", "m2", "m3"].into_iter().enumerate().map(report));
@@ -62,7 +62,7 @@ fn a_full_quota_is_one_entry_with_the_newest_advice() {
 }
 
 #[test]
-fn a_lost_quorum_is_one_entry_that_names_the_machines_and_hides_nothing_else() {
+fn a_lost_quorum_is_one_entry_and_hides_no_other_problem() {
     let problems =
         vec![Kind::DiskNearlyFull.with("disk"), Kind::NoLeader.with("none"), lost("m2"), lost("m3")];
     let peers = vec![Peer { id: 2, dial_failure: "URL: refused".to_owned(), ..Peer::default() }];
@@ -106,7 +106,7 @@ fn reporting(kind: Kind, links: &[(u64, u64)]) -> [OverviewResponse; 3] {
 }
 
 #[test]
-fn the_member_with_the_most_faulty_links_is_their_subject_whichever_ends_report_them() {
+fn the_member_with_the_most_faulty_links_is_their_subject() {
     let views = [(1, 3), (3, 1), (2, 3), (3, 2)];
     for kind in [Kind::BadLink, Kind::MemberDisconnected, Kind::SecretDiffers] {
         for chosen in 1..16 {
@@ -135,7 +135,7 @@ fn a_member_with_one_stalled_and_one_lost_link_is_the_subject_of_both() {
 #[test]
 fn the_problem_of_a_slow_member_is_filed_under_that_member_alone() {
     let overviews = reporting(Kind::BadLink, &[(1, 3), (2, 3), (3, 1)]);
-    let report = |(own, name)| Report { id: 0, name, peer_urls: &[], said: Ok(own), is_reachable: true };
+    let report = |(own, name)| Report { id: 0, name, peer_urls: &[], overview: Ok(own), is_reachable: true };
     let reports = Vec::from_iter(overviews.iter().zip(["m1", "m2", "m3"]).map(report));
     assert_eq!(["m1", "m2", "m3"].map(|name| filed_under(name, &reports).len()), [0, 0, 1]);
     let problem = &filed_under("m3", &reports)[0];
@@ -203,7 +203,7 @@ fn problems_of_one_name_stay_apart_unless_they_have_one_subject() {
 }
 
 #[test]
-fn etcd_is_judged_by_its_quota_and_its_errors() {
+fn problems_of_etcd_follow_from_its_quota_and_errors() {
     let errors = ["memberID:1 alarm:NOSPACE", "memberID:1 alarm:CORRUPT", "etcdserver: no leader", "other"];
     let advice = errors.map(str::to_owned).to_vec();
     let own = OverviewResponse { db_size_in_use: 95, quota: 100, advice, ..OverviewResponse::default() };

@@ -1,4 +1,6 @@
-//! The causes that lie in the requests of clients.
+//! Finds the causes of slow requests that lie in the requests of clients.
+//!
+//! A *window* has the measurements of all processes for 30 seconds. Each process sums its notable requests in *groups*, by client, key or error, and by the [`Reason`] for recording them. Once a process has a cause, it is *explained*, and the later checks skip it.
 
 use super::{Measured, Window};
 use crate::activity::shown_duration;
@@ -6,17 +8,18 @@ use crate::binary_size;
 use crate::cairnpb::RequestGroup;
 use crate::cairnpb::request_group::Reason;
 
-/// Large lists are a finding from so many bytes per second on, or if they keep a process busy for [`NOTABLE_SHARE`].
+/// Large lists are reported from this many bytes per second, or if they keep a process busy for [`NOTABLE_SHARE`] of the time.
 const LIST_BYTES_PER_SECOND: f64 = 2e6;
 
-/// The share of the time that the slow requests of one stage must fill.
+/// Slow requests of one kind are reported if their total duration is at least this share of the window.
 const NOTABLE_SHARE: f64 = 0.1;
 
-/// A key is hot from these rates on. Kubernetes writes none of its keys more than a few times per second.
+/// A key with at least this many writes per second is hot. Kubernetes writes none of its keys more than a few times per second.
 const HOT_WRITES_PER_SECOND: f64 = 15.0;
+/// A key with at least this many reads per second is hot.
 const HOT_READS_PER_SECOND: f64 = 500.0;
 
-/// Fewer equal errors in a window are part of ordinary use, such as a read of a revision that was just compacted.
+/// An error is reported if it occurs this often in a window. Fewer are part of ordinary use, such as a read of a revision that was just compacted.
 const NOTABLE_ERRORS: i64 = 5;
 
 /// A client counts as frozen if it has left a response unread for so many seconds.
@@ -53,6 +56,7 @@ impl Served<'_> {
         self.by.iter().map(|one| one.per_second(amount)).fold(f64::MAX, f64::min)
     }
 
+    /// The processes that served the group, formatted for a sentence.
     fn places(&self) -> String {
         match &self.by[..] {
             [only] => only.title(),
@@ -138,7 +142,7 @@ pub(super) fn find_hot_keys(window: &mut Window<'_>) {
         let Some(hottest) = all.first() else { continue };
         let group = &hottest.group;
         let rate = hottest.per_second(group.requests as f64);
-        // If many keys are about as busy, the load is even.
+        // A key is hot only if it stands out: many keys that are about equally busy are an even load.
         let stands_out = all.get(MAX_SUBJECTS).is_none_or(|other| group.requests >= 2 * other.group.requests);
         if rate >= least && stands_out {
             let text = format!(

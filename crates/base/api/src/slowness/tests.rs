@@ -193,7 +193,7 @@ fn each_cause_is_named_and_nothing_healthy_is_blamed() {
 }
 
 #[test]
-fn hiccups_are_no_cause_and_slowness_without_one_is_called_unknown() {
+fn brief_delays_are_ignored_and_unexplained_slowness_is_reported_as_unknown() {
     for seed in 0..200 {
         let healthy = Model::new(3, &mut Random::new(seed)).explain();
         assert!(healthy.summary.starts_with("Nothing was slow"), "seed {seed}: {}", healthy.summary);
@@ -235,7 +235,7 @@ fn a_rolling_restart_blames_no_link_and_a_missing_replica_is_named() {
 }
 
 #[test]
-fn a_short_incident_is_found_in_an_hour_and_listed_after_a_present_one() {
+fn a_past_incident_is_found_and_listed_after_a_current_one() {
     let mut model = Model::new(3, &mut Random::new(2));
     for process in &mut model.0 {
         let healthy = process.windows[0].clone();

@@ -1,4 +1,4 @@
-//! `cairn backup get`.
+//! `cairn backup get`: prints keys as they were at a point in time, without a restore.
 
 use std::io::{self, BufWriter, ErrorKind, Write};
 
@@ -26,7 +26,7 @@ pub(super) fn get(call: &Call) -> Result<String, Failure> {
     let (cluster, state, pairs) = block_on(async || {
         let choice = store.choose(wanted).await?;
         let (found, pairs) = backup::get(&choice.archive, wanted, &range).await?;
-        Ok((choice.archive.cluster, choice.note(found).moment, pairs))
+        Ok((choice.archive.cluster, choice.report_caveats(found).moment, pairs))
     })?;
     eprintln!("{}", described(state));
     let Some(first) = pairs.first() else {
@@ -50,7 +50,7 @@ pub(super) fn get(call: &Call) -> Result<String, Failure> {
     }
 }
 
-/// As `etcdctl get -w json`, which omits empty fields.
+/// Formats a pair as `etcdctl get -w json` does, which omits empty fields.
 fn as_json(pair: &KeyValue, is_key_only: bool) -> Value {
     let KeyValue { key, create_revision, mod_revision, version, value, lease } = pair;
     let mut fields = json!({
@@ -65,10 +65,10 @@ fn as_json(pair: &KeyValue, is_key_only: bool) -> Value {
     fields
 }
 
-/// A pipe gets the stored bytes and a newline after each key and value, as from etcdctl.
+/// Prints each key and each value on a line. A pipe gets the stored bytes, as from etcdctl. A terminal, or `--yaml`, gets a human-readable form.
 fn write_lines(call: &Call, pairs: &[KeyValue], to: &mut impl Write) -> io::Result<()> {
-    let is_for_people = call.flags.is_set("yaml") || tty::stdout().is_terminal();
-    let shown = |bytes: &Bytes| match is_for_people {
+    let is_human_readable = call.flags.is_set("yaml") || tty::stdout().is_terminal();
+    let shown = |bytes: &Bytes| match is_human_readable {
         true => Bytes::from(ctl::readable(bytes, call.flags.is_set("show-secrets"))),
         false => bytes.clone(),
     };

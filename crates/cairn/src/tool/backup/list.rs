@@ -1,4 +1,4 @@
-//! `cairn backup list`. It shows only what has all its objects, and names what is missing.
+//! `cairn backup list`: shows the backups whose objects all exist, and reports the objects that are missing or damaged.
 
 use api::human_size;
 use backup::{Catalog, Full, Gap, Manifest, Moment, Timeline, time_text};
@@ -38,12 +38,13 @@ struct Listing {
     problems: Vec<String>,
 }
 
+/// What can be restored of one timeline.
 struct Restorable {
     timeline: Timeline,
-    /// Its manifests, each up to its first missing object.
+    /// The timeline's manifests, each truncated at its first unusable increment.
     backups: Vec<Manifest>,
     ranges: Vec<(Moment, Moment)>,
-    /// The gaps that its leader reports. An earlier timeline has no leader.
+    /// The gaps in the timeline. They are listed only for a latest timeline, as its leader reports them.
     gaps: Vec<Gap>,
 }
 

@@ -12,7 +12,7 @@
 
 use go_compat::command::known;
 use go_compat::flags::Kind as CommandKind;
-use settings::config::load::{System, Verdict, load};
+use settings::config::load::{System, LoadOutcome, load};
 use settings::flags::{FLAGS, Flag, IGNORED, Kind};
 use testkit::{Random, seeds};
 
@@ -62,14 +62,14 @@ fn served(words: &[String], env: &[(String, String)], file: &str) -> Option<Resu
     if loaded.notes.iter().any(|note| note.message == "ignoring a setting that has no effect") {
         return None;
     }
-    Some(match loaded.verdict {
+    Some(match loaded.outcome {
         // That field is set later, and its default differs each time.
-        Verdict::Serve(config) => {
+        LoadOutcome::Serve(config) => {
             Ok(format!("{config:?}").replace(&format!("{:?}", config.member.peer_tls), ""))
         }
-        verdict => {
-            let error = match verdict {
-                Verdict::Refuse(invalid) => invalid.message,
+        outcome => {
+            let error = match outcome {
+                LoadOutcome::Refuse(invalid) => invalid.message,
                 other => format!("{other:?}"),
             };
             let in_file = error.strip_prefix("/etc/etcd, line ").and_then(|rest| rest.split_once(": "));
@@ -167,7 +167,7 @@ fn check_command(path: &[&'static Command], programs: &[&str], random: &mut Rand
     let args = Vec::from_iter(
         (command.usage.contains('<') && command.below.is_empty()).then(|| random.pick(&words(TEXTS))),
     );
-    let is_etcdctls = path[0].name() == "etcdctl" || ctl::is_borrowed(command);
+    let is_etcdctls = path[0].name() == "etcdctl" || ctl::is_etcdctl_alias(command);
     let is_global = path[0].shared.iter().any(|global| global.name == name);
     let bare = [&names[..], &args].concat();
     for at in if is_etcdctls && !is_global { names.len() } else { 0 }..=bare.len() {

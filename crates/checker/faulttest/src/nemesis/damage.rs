@@ -1,4 +1,4 @@
-//! Damages the files of a minority. Such a member may refuse to start or exit later, but its responses are judged like all others.
+//! Corrupts or truncates the files of a minority of the members. A damaged member may refuse to start or exit later, but its responses are checked like all others.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -11,34 +11,36 @@ use process_harness::Random;
 use tokio::time::{sleep, timeout};
 
 use super::{Nemesis, POLL};
-use crate::cluster::Standing;
+use crate::cluster::MembershipState;
 use crate::comparison;
-use crate::schedule::{Fault, Turn};
+use crate::schedule::{Fault, ScheduledFault};
 
+/// The unit in which a file is scanned for non-zero data.
 const BLOCK: usize = 4_096;
 
 impl Nemesis<'_> {
-    /// The members are replaced afterwards even if they serve, or unnoticed damage would add up to a majority.
-    pub(super) async fn damage(&self, turn: Turn, targets: &[usize], random: Random) -> Result<()> {
+    /// Stops the target members, damages their files, and restarts them. They are replaced afterwards even if they serve, because undetected damage could otherwise accumulate on a majority.
+    pub(super) async fn damage(&self, scheduled: ScheduledFault, targets: &[usize], random: Random) -> Result<()> {
         targets.iter().for_each(|&index| self.cluster.retire(self.run, index));
-        // Raft assumes that voters forget nothing, so the others must first have all that these have acknowledged.
+        // Raft assumes that voters forget nothing. So the other members must first have every entry that the targets have acknowledged.
         self.retry("get the cluster to serve without", targets[0], async || self.agreed_id(targets[0]).await)
             .await?;
-        let result = self.run_damaged(turn, targets, random).await;
+        let result = self.run_damaged(scheduled, targets, random).await;
         self.replace(targets).await.and(result)
     }
 
-    async fn run_damaged(&self, turn: Turn, targets: &[usize], mut random: Random) -> Result<()> {
+    /// Damages one file of each stopped target, and starts the target. The hashes of the targets that serve are compared with that of a healthy member.
+    async fn run_damaged(&self, scheduled: ScheduledFault, targets: &[usize], mut random: Random) -> Result<()> {
         let Self { run, cluster, .. } = self;
         for &index in targets {
             let directory = cluster.directory(index);
-            let file = choose(&directory, run.options.names_faults, &mut random)?;
-            let (path, own) = (directory.join(&file), random.fork());
-            let change = tokio::task::spawn_blocking(move || alter(&path, turn.fault, own)).await??;
+            let file = choose_file(&directory, run.options.has_explicit_faults, &mut random)?;
+            let (path, file_random) = (directory.join(&file), random.fork());
+            let change = tokio::task::spawn_blocking(move || damage_file(&path, scheduled.fault, file_random)).await??;
             let sentence = format!("{}: {} {change}", cluster.name(index), file.display());
             self.print(&format!("  {sentence}"));
             run.recorder.journal("damage", &string(&sentence));
-            cluster.set_standing(run, index, Standing::Damaged);
+            cluster.set_membership(run, index, MembershipState::Damaged);
             cluster.start(index)?;
         }
         let mut compared = vec![random.pick(&cluster.regular())];
@@ -54,21 +56,21 @@ impl Nemesis<'_> {
                 }
             };
             tokio::select! {
-                _ = timeout(4 * run.limit(), exits) => {}
+                _ = timeout(4 * run.request_timeout(), exits) => {}
                 () = serves => compared.push(index),
             }
         }
         if compared.len() > 1 {
-            run.rest(turn.length).await;
+            run.sleep_unless_stopped(scheduled.length).await;
             // The clients read only recent keys, but a hash covers all.
-            comparison::sample(run, &compared).await;
+            comparison::compare_once(run, &compared).await;
         }
         Ok(())
     }
 }
 
-/// The last segment of the WAL, or the database. etcd's has no checksums, so it is chosen only on request.
-fn choose(directory: &Path, is_requested: bool, random: &mut Random) -> Result<PathBuf> {
+/// Picks the file to damage: the last WAL segment, or the database. etcd's database has no checksums, so it is a candidate only if `is_requested`, which means that the user named the fault in `--faults`.
+fn choose_file(directory: &Path, is_requested: bool, random: &mut Random) -> Result<PathBuf> {
     let wal = Path::new("member/wal");
     let entries = directory.join(wal).read_dir().into_iter().flatten().flatten();
     let names = entries.map(|entry| wal.join(entry.file_name()));
@@ -80,39 +82,39 @@ fn choose(directory: &Path, is_requested: bool, random: &mut Random) -> Result<P
     Ok(random.pick(&files))
 }
 
-/// Truncates a file or flips some of its bits, and says where. Most of a file can be reserved space, so zeros are not chosen.
-fn alter(path: &Path, fault: Fault, mut random: Random) -> Result<String> {
+/// Truncates a file or flips some of its bits, and returns a description of the damage. Only non-zero bytes are chosen, because most of a file can be preallocated space.
+fn damage_file(path: &Path, fault: Fault, mut random: Random) -> Result<String> {
     let file = File::options().read(true).write(true).open(path)?;
     let length = file.metadata()?.len();
     let read = |start: u64| {
         let mut block = [0; BLOCK];
         file.read_exact_at(&mut block[..(length - start).min(BLOCK as u64) as usize], start).map(|()| block)
     };
-    let mut used = Vec::new();
+    let mut used_blocks = Vec::new();
     for start in (0..length).step_by(BLOCK) {
-        used.extend((read(start)? != [0; BLOCK]).then_some(start));
+        used_blocks.extend((read(start)? != [0; BLOCK]).then_some(start));
     }
-    let last = *used.last().with_context(|| format!("{} has no data", path.display()))?;
+    let last = *used_blocks.last().with_context(|| format!("{} has no data", path.display()))?;
     // Damage at the end is the hardest to distinguish from a torn write.
     if random.one_in(3) {
-        used = vec![last];
+        used_blocks = vec![last];
     }
-    let mut places = BTreeSet::new();
+    let mut bytes_to_damage = BTreeSet::new();
     for _ in 0..random.pick(&[1, 1, 4, 16]) {
-        let start = random.pick(&used);
-        places
-            .insert(random.pick(&Vec::from_iter((start..).zip(read(start)?).filter(|(_, byte)| *byte != 0))));
+        let start = random.pick(&used_blocks);
+        let nonzero_bytes = Vec::from_iter((start..).zip(read(start)?).filter(|(_, byte)| *byte != 0));
+        bytes_to_damage.insert(random.pick(&nonzero_bytes));
     }
-    if let (Fault::Truncate, Some(&(at, _))) = (fault, places.last()) {
+    if let (Fault::Truncate, Some(&(at, _))) = (fault, bytes_to_damage.last()) {
         file.set_len(at)?;
         return Ok(format!("was deliberately truncated from {length} to {at} bytes"));
     }
-    for &(at, byte) in &places {
+    for &(at, byte) in &bytes_to_damage {
         file.write_all_at(&[byte ^ 1 << random.below(8_u8)], at)?;
     }
     Ok(format!(
         "was deliberately corrupted: one bit is flipped at each of the byte offsets {:?}",
-        Vec::from_iter(places.iter().map(|(at, _)| at))
+        Vec::from_iter(bytes_to_damage.iter().map(|(at, _)| at))
     ))
 }
 
@@ -122,18 +124,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn damage_hits_data_or_fails() {
+    fn damage_changes_a_nonzero_byte_or_fails() {
         let file = tempfile::NamedTempFile::new().unwrap();
         for seed in 0..40 {
             let mut random = Random::new(seed);
             let fault = random.pick(&[Fault::Bitflip, Fault::Truncate]);
             let mut bytes = vec![0; 1 + random.below(3 * BLOCK)];
             std::fs::write(&file, &bytes).unwrap();
-            assert!(alter(file.path(), fault, random.fork()).is_err());
+            assert!(damage_file(file.path(), fault, random.fork()).is_err());
             let at = random.below(bytes.len());
             bytes[at] = 1;
             std::fs::write(&file, &bytes).unwrap();
-            alter(file.path(), fault, random).unwrap();
+            damage_file(file.path(), fault, random).unwrap();
             let flipped = std::fs::read(&file).unwrap().get(at).map(|byte| (byte ^ 1).count_ones());
             assert_eq!(flipped, (fault == Fault::Bitflip).then_some(1), "{seed}");
         }
@@ -150,7 +152,7 @@ mod tests {
         }
         for (is_requested, expected) in [(false, &names[1..2]), (true, &names[..2])] {
             let chosen =
-                (0..20).map(|seed| choose(directory.path(), is_requested, &mut Random::new(seed)).unwrap());
+                (0..20).map(|seed| choose_file(directory.path(), is_requested, &mut Random::new(seed)).unwrap());
             assert!(BTreeSet::from_iter(chosen).iter().eq(expected));
         }
     }

@@ -1,7 +1,6 @@
-//! Removes and adds members, also while other faults keep them from responding.
+//! The faults that remove and add members. They also work while other faults keep members from responding.
 //!
-//! A request may take effect despite an error, so the member lists decide what comes next. A change is complete when every remaining
-//! member lists it.
+//! A request may take effect despite an error, so each attempt first reads the member list to see what is left to do. A change is complete when the member list of every remaining member shows it.
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use api::etcdserverpb::{
@@ -11,8 +10,8 @@ use futures_util::future::{join_all, select_ok};
 use tokio::time::{Instant, sleep};
 
 use super::{Nemesis, POLL, RECOVERY};
-use crate::cluster::Standing;
-use crate::schedule::Turn;
+use crate::cluster::MembershipState;
+use crate::schedule::ScheduledFault;
 
 impl Nemesis<'_> {
     /// Kills members, removes them, and adds voters with empty disks at their addresses.
@@ -28,26 +27,26 @@ impl Nemesis<'_> {
     }
 
     /// Removes members while they run and have clients, and then adds as many.
-    pub(super) async fn resize(&self, turn: Turn, targets: &[usize]) -> Result<()> {
+    pub(super) async fn resize(&self, scheduled: ScheduledFault, targets: &[usize]) -> Result<()> {
         let Self { run, cluster, .. } = self;
         for &index in targets {
-            cluster.set_standing(run, index, Standing::Removed);
+            cluster.set_membership(run, index, MembershipState::Removed);
             self.remove(index).await?;
         }
-        // They may not know of their removal, or be restarted, and must not serve what they have.
-        run.rest(turn.length).await;
+        // The removed members keep running for a while. They may not know of their removal, or be restarted, and must not serve their stale data.
+        run.sleep_unless_stopped(scheduled.length).await;
         targets.iter().for_each(|&index| cluster.retire(run, index));
         for &index in targets {
-            // A single member would lose its quorum to a second voter that has not started.
-            self.add(index, cluster.regular().len() == 1 || turn.seed.is_multiple_of(2)).await?;
+            // A lone member would lose its quorum if a second voter were added before it has started, so it gets a learner. Otherwise the seed decides.
+            self.add(index, cluster.regular().len() == 1 || scheduled.seed.is_multiple_of(2)).await?;
         }
         Ok(())
     }
 
     async fn remove(&self, index: usize) -> Result<()> {
         self.retry("remove", index, async || {
-            if let (asked, Some(Member { id, .. })) = self.first_listing(index).await? {
-                self.ask(asked, MemberRemoveRequest { id }).await?;
+            if let (via, Some(Member { id, .. })) = self.first_member_entry(index).await? {
+                self.call(via, MemberRemoveRequest { id }).await?;
             }
             ensure!(self.agreed_id(index).await?.is_none(), "it is still in the member list");
             Ok(())
@@ -55,34 +54,35 @@ impl Nemesis<'_> {
         .await
     }
 
+    /// Adds the retired member `index` with a new ID and an empty disk, promotes it if it is a learner, and waits until it serves.
     async fn add(&self, index: usize, is_learner: bool) -> Result<()> {
         let Self { run, cluster, .. } = self;
-        let announce = async || {
-            if let (asked, None) = self.first_listing(index).await? {
-                self.ask(asked, MemberAddRequest { peer_ur_ls: vec![cluster.peer_url(index)], is_learner })
+        let request_addition = async || {
+            if let (via, None) = self.first_member_entry(index).await? {
+                self.call(via, MemberAddRequest { peer_ur_ls: vec![cluster.peer_url(index)], is_learner })
                     .await?;
             }
             self.agreed_id(index).await?.context("it is not in the member list")
         };
-        let id = self.retry("add", index, announce).await?;
+        let id = self.retry("add", index, request_addition).await?;
         cluster.wipe(index, id)?;
-        cluster.set_standing(run, index, Standing::Joining);
+        cluster.set_membership(run, index, MembershipState::Joining);
         self.retry("start", index, async || {
             cluster.record_exits(run);
             cluster.start(index)?;
             run.connect(index).await.map_err(|error| anyhow!("{error}"))?;
-            if let (asked, Some(Member { is_learner: true, .. })) = self.first_listing(index).await? {
-                self.ask(asked, MemberPromoteRequest { id }).await?;
+            if let (via, Some(Member { is_learner: true, .. })) = self.first_member_entry(index).await? {
+                self.call(via, MemberPromoteRequest { id }).await?;
             }
             ensure!(run.serves(index).await, "it does not serve reads");
             Ok(())
         })
         .await?;
-        cluster.set_standing(run, index, Standing::Regular);
+        cluster.set_membership(run, index, MembershipState::Regular);
         Ok(())
     }
 
-    /// Repeats an attempt until it succeeds, for as long as a recovery may last.
+    /// Retries `attempt` until it succeeds. Gives up once no process or network fault has been active for [`RECOVERY`]. `verb` and `index` name the action and the member in the error.
     pub(super) async fn retry<T>(
         &self,
         verb: &str,
@@ -102,24 +102,24 @@ impl Nemesis<'_> {
         }
     }
 
-    /// The entry of `index` in the current member list of `asked`.
-    async fn listing(&self, asked: usize, index: usize) -> Result<Option<Member>> {
+    /// Requests the current member list from the member `via`, and returns the entry of the member `index`.
+    async fn member_entry(&self, via: usize, index: usize) -> Result<Option<Member>> {
         let urls = [self.cluster.peer_url(index)];
-        let list = self.ask(asked, MemberListRequest { linearizable: true }).await?;
+        let list = self.call(via, MemberListRequest { linearizable: true }).await?;
         Ok(list.members.into_iter().find(|member| member.peer_ur_ls == urls))
     }
 
-    /// A member that reaches a quorum, and its entry of `index`.
-    async fn first_listing(&self, index: usize) -> Result<(usize, Option<Member>)> {
-        let ask = |asked| Box::pin(async move { anyhow::Ok((asked, self.listing(asked, index).await?)) });
-        Ok(select_ok(self.cluster.regular().into_iter().map(ask)).await?.0)
+    /// Queries all regular members. Returns the first that responds, which therefore reaches a quorum, and its member list's entry for `index`.
+    async fn first_member_entry(&self, index: usize) -> Result<(usize, Option<Member>)> {
+        let query = |via| Box::pin(async move { anyhow::Ok((via, self.member_entry(via, index).await?)) });
+        Ok(select_ok(self.cluster.regular().into_iter().map(query)).await?.0)
     }
 
-    /// The ID that all regular members list for `index`, once each has applied all that is committed.
+    /// The ID that all regular members list for `index`, or `None` if none lists it. Fails if their lists differ. The requests are linearizable, so on success each of these members has applied all committed entries.
     pub(super) async fn agreed_id(&self, index: usize) -> Result<Option<u64>> {
-        let ask = async |asked| anyhow::Ok(self.listing(asked, index).await?.map(|member| member.id));
+        let query = async |via| anyhow::Ok(self.member_entry(via, index).await?.map(|member| member.id));
         let ids: Vec<_> =
-            join_all(self.cluster.regular().into_iter().map(ask)).await.into_iter().collect::<Result<_>>()?;
+            join_all(self.cluster.regular().into_iter().map(query)).await.into_iter().collect::<Result<_>>()?;
         ensure!(ids.iter().all(|id| *id == ids[0]), "the member lists differ");
         Ok(ids[0])
     }

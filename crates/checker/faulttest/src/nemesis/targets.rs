@@ -1,4 +1,4 @@
-//! Chooses the servers and the links that a fault hits, among those that other faults have left.
+//! Chooses the servers and the links that a fault acts on, among the servers that other faults have not stopped or removed.
 
 use anyhow::{Context as _, Result, ensure};
 use process_harness::Random;
@@ -7,7 +7,7 @@ use super::Nemesis;
 use crate::schedule::Fault;
 
 impl Nemesis<'_> {
-    /// At least one server, or the reason why there is none.
+    /// Returns the indexes of the servers that `fault` acts on, or an error if no server is suitable. `is_alone` is true if no other fault overlaps with this one.
     pub(super) fn targets(
         &self,
         fault: Fault,
@@ -39,7 +39,7 @@ impl Nemesis<'_> {
             }
             Fault::Replace => cluster.replaceable(members, 1),
             Fault::Bitflip | Fault::Truncate => cluster.replaceable(members, 1 + random.below(minority)),
-            // Of two members, the one that stays is stuck for good if a fault keeps it from learning that the removal is committed.
+            // The cluster shrinks to one member only if no other fault overlaps. When one of two members is removed, the other is stuck for good if a fault keeps it from learning that the removal is committed.
             Fault::Resize if is_alone && random.one_in(2) => {
                 cluster.replaceable(members, cluster.members - 1)
             }
@@ -57,7 +57,7 @@ pub(super) fn between(left: &[usize], right: &[usize]) -> Vec<(usize, usize)> {
     left.iter().flat_map(|&one| right.iter().map(move |&other| (one, other))).collect()
 }
 
-/// The links to cut, so that each member reaches just enough of its neighbors for a majority.
+/// The links to cut so that each member of `ring` reaches only its nearest neighbors, just enough of them for a majority.
 pub(super) fn across_ring(ring: &[usize]) -> Vec<(usize, usize)> {
     let size = ring.len();
     let reach = (size / 2).div_ceil(2);
@@ -68,7 +68,7 @@ pub(super) fn across_ring(ring: &[usize]) -> Vec<(usize, usize)> {
 
 #[cfg(test)]
 #[test]
-fn each_member_of_a_ring_reaches_another_majority() {
+fn each_ring_member_reaches_a_different_majority() {
     for size in 4..=9 {
         let cut = across_ring(&Vec::from_iter(0..size));
         let is_open = |one, other| !cut.contains(&(one, other)) && !cut.contains(&(other, one));

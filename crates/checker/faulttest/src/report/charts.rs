@@ -1,23 +1,23 @@
-//! Latency and throughput over time, as one SVG with the faults as bands.
+//! Draws the report's charts of latency and throughput over time, as one SVG in which each fault is a colored band.
 
-use history_checker::{Interval, Judgment, seconds};
+use history_checker::{Interval, CheckedRun, seconds};
 
 use super::escape;
 use crate::schedule::Fault;
 
-/// The edges of the plots. The names of faults are above the first.
+/// The edges of the two plots, in SVG units. The names of the faults are drawn above the latency plot.
 const LEFT: f64 = 52.0;
 const RIGHT: f64 = 1_020.0;
 const LATENCY_TOP: f64 = 70.0;
 const THROUGHPUT_TOP: f64 = 250.0;
 const HEIGHT: f64 = 145.0;
 const BOTTOM: f64 = THROUGHPUT_TOP + HEIGHT;
-/// Longer runs have wider intervals.
+/// The maximum number of points in a curve. In a longer run, each point covers more time.
 const MAX_POINTS: u64 = 300;
-/// With more faults, their names appear only under the pointer.
+/// The maximum number of faults whose names are drawn. With more, the names appear only as tooltips.
 const MAX_LABELS: usize = 45;
 
-/// The class that gives a fault its color.
+/// The CSS class that gives a fault its color.
 pub(super) fn family(name: &str) -> &'static str {
     match name.split('-').next() {
         Some("kill" | "bitflip" | "truncate") => "kill",
@@ -27,30 +27,32 @@ pub(super) fn family(name: &str) -> &'static str {
     }
 }
 
+/// The operations that completed in one slice of time.
 struct Point {
     x: f64,
-    /// Sorted.
+    /// In seconds, in ascending order.
     latencies: Vec<f32>,
-    /// Per second.
+    /// The responses per second. `errors` is per second too.
     responses: f64,
     errors: f64,
 }
 
-pub(super) fn draw(judgment: &Judgment) -> String {
-    let length = judgment.journal.stopped.max(history_checker::SECOND);
+pub(super) fn draw(checked_run: &CheckedRun) -> String {
+    let length = checked_run.journal.stopped.max(history_checker::SECOND);
     let x = |time: u64| LEFT + (RIGHT - LEFT) * time.min(length) as f64 / length as f64;
-    let points = points(judgment, length, x);
-    let mut svg = bands(judgment, x);
+    let points = points(checked_run, length, x);
+    let mut svg = bands(checked_run, x);
 
     let decades = ["0.1 ms", "1 ms", "10 ms", "100 ms", "1 s", "10 s"];
     svg += &grid(LATENCY_TOP, &decades.map(str::to_owned));
     for (class, percent) in [("tail", 99), ("main", 50)] {
         svg += &line(class, LATENCY_TOP, &points, |point| {
+            // The axis is logarithmic, with five decades from 0.1 ms.
             let latency = point.latencies.get(point.latencies.len() * percent / 100)?;
             Some((f64::from(*latency).log10() + 4.0) / 5.0)
         });
     }
-    // Between distant members, the curves leave room below them instead of above.
+    // With distant members the latency curves are high, so the legend goes below them instead of above.
     let is_far = points.iter().filter_map(|point| point.latencies.last()).all(|slowest| *slowest > 0.03);
     let legend_top = LATENCY_TOP + if is_far { HEIGHT - 10.0 } else { 14.0 };
     svg += &legend(legend_top, "Latency", "median", "99th percentile");
@@ -71,7 +73,7 @@ pub(super) fn draw(judgment: &Judgment) -> String {
             BOTTOM + 22.0
         );
     }
-    for finding in &judgment.findings {
+    for finding in &checked_run.findings {
         let rule = finding.rule;
         svg += &format!(
             "<a href=#{rule}><circle cx={:.1} cy={} r=5 /><title>{rule}</title></a>",
@@ -86,12 +88,13 @@ pub(super) fn draw(judgment: &Judgment) -> String {
     )
 }
 
-fn points(judgment: &Judgment, length: u64, x: impl Fn(u64) -> f64) -> Vec<Point> {
+/// Merges the recorded intervals into at most [`MAX_POINTS`] points. `x` maps a time to its coordinate.
+fn points(checked_run: &CheckedRun, length: u64, x: impl Fn(u64) -> f64) -> Vec<Point> {
     let intervals = length / Interval::LENGTH;
     let merged = intervals.div_ceil(MAX_POINTS);
     let width = merged * Interval::LENGTH;
     let point = |number| {
-        let parts = judgment.traffic.intervals.range(number * merged..(number + 1) * merged);
+        let parts = checked_run.traffic.intervals.range(number * merged..(number + 1) * merged);
         let mut latencies: Vec<f32> = parts.clone().flat_map(|(_, part)| part.latencies.clone()).collect();
         latencies.sort_unstable_by(f32::total_cmp);
         Point {
@@ -104,15 +107,16 @@ fn points(judgment: &Judgment, length: u64, x: impl Fn(u64) -> f64) -> Vec<Point
     (0..intervals / merged).map(point).collect()
 }
 
-fn bands(judgment: &Judgment, x: impl Fn(u64) -> f64) -> String {
+/// Draws a band for each fault, and a tick for each compaction.
+fn bands(checked_run: &CheckedRun, x: impl Fn(u64) -> f64) -> String {
     let (compactions, faults): (Vec<_>, Vec<_>) =
-        judgment.journal.injections.iter().partition(|fault| fault.name == Fault::Compact.name());
-    let compactions = compactions.iter().filter(|one| one.error.is_none());
-    let ticks: String = compactions.map(|one| format!("M{:.1} {BOTTOM}v7", x(one.ended))).collect();
+        checked_run.journal.injections.iter().partition(|fault| fault.name == Fault::Compact.name());
+    let compactions = compactions.iter().filter(|compaction| compaction.error.is_none());
+    let ticks: String = compactions.map(|compaction| format!("M{:.1} {BOTTOM}v7", x(compaction.ended))).collect();
     let mut svg = format!("<path class=tick d='{ticks}'/>");
     let mut label = 0.0_f64;
     for fault in &faults {
-        // A fault that has missed its aim may still have disturbed the clients.
+        // A fault without its intended effect is drawn too, since it may still have disturbed the clients.
         let name = escape(&fault.name) + if fault.error.is_some() { " (tried)" } else { "" };
         let left = x(fault.begun);
         let width = (x(fault.ended) - left).max(if faults.len() > MAX_LABELS { 0.3 } else { 3.0 });
@@ -144,7 +148,7 @@ fn grid(top: f64, labels: &[String]) -> String {
     lines.collect()
 }
 
-/// `value` is from 0 to 1. The line has a gap where there is none.
+/// Draws a curve. `value` returns a point's height from 0 to 1, or `None` for a gap in the curve.
 fn line(class: &str, top: f64, points: &[Point], value: impl Fn(&Point) -> Option<f64>) -> String {
     let mut path = String::new();
     let mut command = 'M';
@@ -163,7 +167,7 @@ fn legend(y: f64, title: &str, main: &str, tail: &str) -> String {
     )
 }
 
-/// The next of 1, 2, 3, 5, 10, 20 and so on.
+/// Rounds up to the next of 1, 2, 3, 5, 10, 20 and so on.
 fn round_up(value: f64) -> f64 {
     let decade = 10_f64.powi(value.log10().floor() as i32);
     decade * [1.0, 2.0, 3.0, 5.0].into_iter().find(|factor| factor * decade >= value).unwrap_or(10.0)

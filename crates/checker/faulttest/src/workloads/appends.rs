@@ -1,6 +1,6 @@
-//! Transactions that read lists and append to them.
+//! The workload `appends`: transactions that read lists and append to them. Each list is the value of one key.
 //!
-//! Each reads its lists at one revision, and writes them if none has changed since.
+//! A transaction reads its lists at one revision, and writes them back if none has changed since.
 
 use std::collections::BTreeMap;
 
@@ -14,22 +14,23 @@ use history_checker::edn::vector;
 use super::Round;
 use crate::requests::{equals, found, get, put, txn};
 use crate::run::Connection;
-use crate::worker::Undone::{Failed, Unknown};
+use crate::worker::OperationError::{Failed, Unknown};
 use crate::worker::{Worker, done, done_if};
 
-/// The number of lists at a time.
+/// The number of lists in a round.
 const KEYS: u64 = 3;
-/// How many seconds they are used.
+/// The length of a round, in seconds.
 const ROUND: u64 = 3;
-/// The longest transaction.
+/// The maximum number of operations in a transaction.
 const OPERATIONS: u64 = 3;
 
-/// One operation of a transaction: of a key, with the value to append or none to read.
+/// One operation of a transaction: a key, and the value to append to its list, or `None` to read the list.
 type Operation = (u64, Option<i64>);
 
-/// A list as it is stored, and its revision; 0 if there is none.
+/// For each key, its list as space-separated numbers, and its mod revision, which is 0 if the key does not exist.
 type Lists = BTreeMap<u64, (String, i64)>;
 
+/// Runs random transactions until the run stops. If `writes` is false, they only read.
 pub(super) async fn run(mut worker: Worker, writes: bool) {
     let serializable = worker.run.options.plants("serializable");
     while !worker.run.is_stopped() {
@@ -42,14 +43,14 @@ pub(super) async fn run(mut worker: Worker, writes: bool) {
                 (key, appends.then(|| worker.run.new_value()))
             })
             .collect();
-        let asked = vector(operations.iter().map(|(key, value)| match value {
+        let invocation = vector(operations.iter().map(|(key, value)| match value {
             Some(value) => format!("[:append {key} {value}]"),
             None => format!("[:r {key} nil]"),
         }));
         let one_by_one = worker.random.one_in(6);
-        let work = async |to: Connection| {
+        let work = async |connection: Connection| {
             let mut lists: Lists = operations.iter().map(|(key, _)| (*key, (String::new(), 0))).collect();
-            read(&to, &round, &mut lists, serializable, one_by_one).await.map_err(Failed)?;
+            read(&connection, &round, &mut lists, serializable, one_by_one).await.map_err(Failed)?;
             let result = execute(&mut lists, &operations);
             let mut unchanged = Vec::new();
             let mut puts = Vec::new();
@@ -62,15 +63,15 @@ pub(super) async fn run(mut worker: Worker, writes: bool) {
             if puts.is_empty() {
                 return done(result);
             }
-            done_if(to.ask(txn(unchanged, puts, vec![])).await.map_err(Unknown)?.succeeded, &result)
+            done_if(connection.call(txn(unchanged, puts, vec![])).await.map_err(Unknown)?.succeeded, &result)
         };
-        worker.operate(&round.file, "txn", &asked, work).await;
+        worker.operate(&round.file, "txn", &invocation, work).await;
     }
 }
 
 /// Reads all lists of a transaction as they are at one revision: together, or one after the other.
 async fn read(
-    to: &Connection,
+    connection: &Connection,
     round: &Round,
     lists: &mut Lists,
     serializable: bool,
@@ -79,12 +80,12 @@ async fn read(
     let reads = lists.keys().map(|key| RangeRequest { serializable, ..get(&round.key(key)) });
     let mut stored = Vec::new();
     if one_by_one {
-        let revision = to.revision(&round.folder, serializable).await?;
+        let revision = connection.revision(&round.prefix, serializable).await?;
         for read in reads {
-            stored.extend(to.ask(RangeRequest { revision, ..read }).await?.kvs);
+            stored.extend(connection.call(RangeRequest { revision, ..read }).await?.kvs);
         }
     } else {
-        stored = found(to.ask(txn(vec![], reads.map(RequestRange).collect(), vec![])).await?);
+        stored = found(connection.call(txn(vec![], reads.map(RequestRange).collect(), vec![])).await?);
     }
     for kv in stored {
         let list = String::from_utf8_lossy(&kv.value).into_owned();

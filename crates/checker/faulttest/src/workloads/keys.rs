@@ -12,21 +12,22 @@ use history_checker::edn::{optional, vector};
 use super::Round;
 use crate::requests::{delete, equals, found, get, list, number, put, revision, txn};
 use crate::run::{Connection, Run};
-use crate::worker::Undone::{Failed, Rejected, Unknown};
+use crate::worker::OperationError::{Failed, Rejected, Unknown};
 use crate::worker::{Done, Worker};
 
-/// The number of keys at a time. With one digit, their names and their numbers have the same order.
+/// The number of keys in a round. With one digit, the keys sort in the same order as their numbers.
 const KEYS: usize = 8;
-/// How many seconds they are used.
+/// The length of a round, in seconds.
 const ROUND: u64 = 10;
-/// How many revisions reads go back.
-const PAST: i64 = 100;
+/// A historical read goes back by fewer than this many revisions.
+const MAX_REVISIONS_BACK: i64 = 100;
 
+/// The workload's current round.
 pub(super) fn current(run: &Run, workload: Workload) -> Round {
     Round::new(run, workload, run.round(ROUND))
 }
 
-/// The items of a change, without the brackets.
+/// Formats a version of a key for the history, as `mod-revision key value create-revision version`. The value is `nil` unless the key `exists`.
 pub(super) fn fields(round: &Round, kv: &KeyValue, exists: bool) -> String {
     let value = optional(exists.then(|| number(&kv.value)));
     format!("{} {} {value} {} {}", kv.mod_revision, round.number_of(&kv.key), kv.create_revision, kv.version)
@@ -52,19 +53,19 @@ pub(super) async fn write(mut worker: Worker) {
             }
         };
         let value = optional(new);
-        let work = async |to: Connection| {
+        let work = async |connection: Connection| {
             let header = if new.is_some() {
                 let puts = keys.iter().map(|key| RequestPut(put(&round.key(key), &value)));
-                to.ask(txn(vec![], puts.collect(), vec![])).await.map_err(Unknown)?.header
+                connection.call(txn(vec![], puts.collect(), vec![])).await.map_err(Unknown)?.header
             } else {
-                let response = to.ask(delete(&round.key(key))).await.map_err(Unknown)?;
+                let response = connection.call(delete(&round.key(key))).await.map_err(Unknown)?;
                 (response.deleted > 0).then_some(response.header).ok_or(Rejected)?
             };
             let at = revision(header);
             Ok(Done(vector(keys.iter().map(|key| format!("[{at} {key} {value}]"))), Some(at)))
         };
-        let asked = vector(keys.iter().map(|key| format!("[{key} {value}]")));
-        worker.operate(&round.file, "write", &asked, work).await;
+        let invocation = vector(keys.iter().map(|key| format!("[{key} {value}]")));
+        worker.operate(&round.file, "write", &invocation, work).await;
     }
 }
 
@@ -74,7 +75,7 @@ pub(super) async fn update(mut worker: Worker) {
     // Long values fill the buffers of slow watchers, but would also fill a cluster that is never compacted.
     let size = if run.options.is_external { 0 } else { 1_000 };
     let mut key = 0;
-    let mut known = [0; KEYS];
+    let mut mod_revisions = [0; KEYS];
     while !run.is_stopped() {
         let round = current(&run, Workload::Kubernetes);
         if worker.random.one_in(6) {
@@ -84,9 +85,9 @@ pub(super) async fn update(mut worker: Worker) {
             key = worker.random.below(KEYS);
         }
         let name = round.key(key);
-        let new = (known[key] == 0 || !worker.random.one_in(3)).then(|| run.new_value());
+        let new = (mod_revisions[key] == 0 || !worker.random.one_in(3)).then(|| run.new_value());
         let value = optional(new);
-        let mut asked = format!("{key} {} {value}", known[key]);
+        let mut invocation = format!("{key} {} {value}", mod_revisions[key]);
         let mut success = vec![match new {
             Some(_) => RequestPut(put(&name, &(value.clone() + &" ".repeat(size)))),
             None => RequestDeleteRange(delete(&name)),
@@ -94,52 +95,51 @@ pub(super) async fn update(mut worker: Worker) {
         if new.is_some() && may_abort(&run) && worker.random.one_in(4) {
             let revision = (run.hints.compacted.get() - worker.random.below(2)).max(1);
             success.push(RequestRange(RangeRequest { revision, ..get(&name) }));
-            asked += &format!(" [:and-read-at {revision}]");
+            invocation += &format!(" [:and-read-at {revision}]");
         }
         let request = txn(
-            vec![equals(name.as_bytes(), ModRevision(known[key]))],
+            vec![equals(name.as_bytes(), ModRevision(mod_revisions[key]))],
             success,
             vec![RequestRange(get(&name))],
         );
-        let work = async |to: Connection| {
-            let response = match to.ask(request).await {
+        let work = async |connection: Connection| {
+            let response = match connection.call(request).await {
                 Err(error) if error.is(api::Error::Compacted) => return Err(Failed(error)),
                 result => result.map_err(Unknown)?,
             };
             let at = revision(response.header);
             if !response.succeeded {
                 let found = found(response);
-                known[key] = found.first().map_or(0, |kv| kv.mod_revision);
+                mod_revisions[key] = found.first().map_or(0, |kv| kv.mod_revision);
                 return Ok(Done(format!("[:conflict {}]", changes(&round, &found)), Some(at)));
             }
-            known[key] = if new.is_some() { at } else { 0 };
+            mod_revisions[key] = if new.is_some() { at } else { 0 };
             if new.is_none() {
                 run.hints.deleted.set(at);
             }
             Ok(Done(format!("[:written [[{at} {key} {value}]]]"), Some(at)))
         };
-        worker.operate(&round.file, "update", &format!("[{asked}]"), work).await;
+        worker.operate(&round.file, "update", &format!("[{invocation}]"), work).await;
     }
 }
 
-/// Whether a write may also read a compacted revision, which must abort it on every member. Members that disagree about
-/// that stay different, and hide all other bugs. So it is tried only near the end, and never on the user's cluster.
+/// Whether a write transaction may also read a compacted revision, which must abort the transaction on every member. Members that disagree about the abort stay diverged, which hides all other bugs. So this is tried only near the end of a run, and never on the user's cluster.
 fn may_abort(run: &Run) -> bool {
     !run.options.is_external && run.recorder.now() > run.options.length * 9 / 10
 }
 
-/// Lists all keys, at once or in pages, now or at an earlier revision. Returns that revision.
+/// Lists all keys of the round, at once or in pages, at the current or an earlier revision. Returns the revision that it read, if it succeeded.
 pub(super) async fn read(worker: &mut Worker, round: &Round) -> Option<i64> {
-    let ago = if worker.random.one_in(4) { worker.random.below(PAST) } else { 0 };
+    let ago = if worker.random.one_in(4) { worker.random.below(MAX_REVISIONS_BACK) } else { 0 };
     let limit = worker.random.pick(&[0, 3]);
     let serializable = worker.run.options.plants("serializable");
     let mut listed = None;
-    let work = async |to: Connection| {
-        let request = RangeRequest { limit, serializable, ..list(&round.folder) };
-        let mut page = to.ask(request.clone()).await.map_err(Failed)?;
+    let work = async |connection: Connection| {
+        let request = RangeRequest { limit, serializable, ..list(&round.prefix) };
+        let mut page = connection.call(request.clone()).await.map_err(Failed)?;
         let newest = revision(page.header);
         let at = (newest - ago).max(1);
-        let page_from = async |key| match to.ask(RangeRequest { key, revision: at, ..request.clone() }).await
+        let page_from = async |key| match connection.call(RangeRequest { key, revision: at, ..request.clone() }).await
         {
             Err(error) if error.is(api::Error::Compacted) => Err(Rejected),
             result => result.map_err(Failed),

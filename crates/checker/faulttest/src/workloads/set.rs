@@ -1,4 +1,4 @@
-//! Jepsen's set: each element is a key of its own, and all of them are read again after the last fault.
+//! The workload `set`, as in Jepsen: clients add elements, each as a key of its own, and list them. After the last fault, all sets are read again to detect lost writes.
 
 use api::etcdserverpb::RangeRequest;
 use history_checker::Workload;
@@ -7,11 +7,11 @@ use tokio::time::{Duration, Instant, sleep};
 
 use super::Round;
 use crate::requests::{list, put};
-use crate::run::{Connection, LONG_LIMIT};
-use crate::worker::Undone::{Failed, Unknown};
+use crate::run::{Connection, LONG_TIMEOUT};
+use crate::worker::OperationError::{Failed, Unknown};
 use crate::worker::{Worker, done};
 
-/// How many seconds a set grows.
+/// The length of a round, in seconds. Each round fills a new set.
 const ROUND: u64 = 3;
 
 pub(super) async fn run(mut worker: Worker) {
@@ -23,30 +23,30 @@ pub(super) async fn run(mut worker: Worker) {
         }
         let element = worker.run.new_value().to_string();
         let add = put(&round.key(&element), "");
-        let work = async |to: Connection| to.ask(add).await.map_err(Unknown).and(done(&element));
+        let work = async |connection: Connection| connection.call(add).await.map_err(Unknown).and(done(&element));
         worker.operate(&round.file, "add", &element, work).await;
     }
 }
 
-/// Records the numbers of all keys of a round.
+/// Lists the keys of a round, and records their numbers as an operation named `function`. Returns whether the read succeeded.
 pub(super) async fn read(worker: &mut Worker, round: &Round, function: &str) -> bool {
     let serializable = worker.run.options.plants("serializable") && function == "read";
-    let request = RangeRequest { keys_only: true, serializable, ..list(&round.folder) };
-    let work = async |to: Connection| {
-        let found = to.ask(request).await.map_err(Failed)?;
+    let request = RangeRequest { keys_only: true, serializable, ..list(&round.prefix) };
+    let work = async |connection: Connection| {
+        let found = connection.call(request).await.map_err(Failed)?;
         done(vector(found.kvs.iter().map(|kv| round.number_of(&kv.key))))
     };
     worker.operate(&round.file, function, "nil", work).await
 }
 
-/// Reads every set once more, unless no member answers.
+/// Records a final read of every set. A failed read is retried at the next endpoint, and all are given up if one set stays unreadable for [`LONG_TIMEOUT`].
 pub(crate) async fn read_all(worker: &mut Worker) {
-    let mut endpoints = worker.run.served().cycle();
+    let mut endpoints = worker.run.client_endpoints().cycle();
     worker.pinned = endpoints.next();
     for number in 0..=worker.run.round(ROUND) {
         let round = Round::new(&worker.run, Workload::Set, number);
-        let deadline = Instant::now() + LONG_LIMIT;
-        while worker.run.recorder.has(&round.file) && !read(worker, &round, "final-read").await {
+        let deadline = Instant::now() + LONG_TIMEOUT;
+        while worker.run.recorder.has_file(&round.file) && !read(worker, &round, "final-read").await {
             if Instant::now() > deadline {
                 return;
             }

@@ -1,4 +1,4 @@
-//! The clients that watch the keys of `keys`. Each watch has a stream of its own, and is one operation.
+//! The watching clients of the workloads `watches` and `kubernetes`, whose writers are in the module `keys`. Each watch has a stream of its own, and is recorded as one operation.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use api::etcdserverpb::{
     WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use api::mvccpb::event::EventType;
-use client::{Answers, Error};
+use client::{Responses, Error};
 use futures_util::stream;
 use history_checker::Workload;
 use history_checker::edn::vector;
@@ -18,50 +18,52 @@ use tokio::time::{Instant, timeout};
 
 use super::Round;
 use super::keys::{current, fields, read};
-use crate::requests::{bytes, end_of, revision};
-use crate::run::{Connection, LIMIT, Run};
-use crate::worker::Undone::Failed;
+use crate::requests::{bytes, prefix_end, revision};
+use crate::run::{Connection, REQUEST_TIMEOUT, Run};
+use crate::worker::OperationError::Failed;
 use crate::worker::{Worker, done};
 
 /// The interval of progress requests.
 const POLL: Duration = Duration::from_millis(100);
-/// The number of additional watches that fill the buffers of a stream which is not read.
-const BALLAST: usize = 40;
-/// How long such a stream is not read.
+/// The number of extra watches with which a slow client fills the buffers of its unread stream. They are not recorded.
+const FILLER_WATCHES: usize = 40;
+/// How long a slow client leaves its stream unread.
 const STALL: Duration = Duration::from_millis(1_500);
 /// The watch ID of a response to a progress request.
 const WHOLE_STREAM: i64 = -1;
 
+/// How the client behaves during a watch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Style {
     Plain,
-    AsksProgress,
+    RequestsProgress,
     /// The client stops reading for a while.
     Slow,
     /// The watch is created on a stream that the client has stopped reading.
     SlowFromStart,
 }
 
+/// The parameters of one watch. It closes after `length`, or as soon as `is_over` returns true.
 struct Plan<'a> {
     round: &'a Round,
-    /// The revision before the first that it asks for.
+    /// The watch starts at the revision after this one.
     after: i64,
     style: Style,
     length: Duration,
     is_over: &'a dyn Fn() -> bool,
 }
 
-/// Lists, and then continues each watch where the last one ended, on any member. It lists again after a compaction.
+/// Lists the keys, and then resumes each watch where the previous one closed, on a random member. Lists again after a compaction, and sometimes at random.
 pub(super) async fn resume(mut worker: Worker, workload: Workload) {
     let mut last = None;
     while !worker.run.is_stopped() {
         let round = current(&worker.run, workload);
-        let served = worker.run.served();
-        worker.pinned = Some(served.start + worker.random.below(served.len()));
+        let client_endpoints = worker.run.client_endpoints();
+        worker.pinned = Some(client_endpoints.start + worker.random.below(client_endpoints.len()));
         last = match last.filter(|_| !worker.random.one_in(4)) {
             None => read(&mut worker, &round).await,
             Some(after) => {
-                let style = worker.random.pick(&[Style::Plain, Style::AsksProgress]);
+                let style = worker.random.pick(&[Style::Plain, Style::RequestsProgress]);
                 let length = worker.between(100, 1_500);
                 watch(&mut worker, Plan { round: &round, after, style, length, is_over: &|| false }).await
             }
@@ -70,7 +72,7 @@ pub(super) async fn resume(mut worker: Worker, workload: Workload) {
 }
 
 /// Watches from around the compacted and the current revision, sometimes slowly.
-pub(super) async fn explore(mut worker: Worker) {
+pub(super) async fn watch_near_boundaries(mut worker: Worker) {
     while !worker.run.is_stopped() {
         let round = current(&worker.run, Workload::Kubernetes);
         let compacted = worker.run.hints.compacted.get();
@@ -79,12 +81,12 @@ pub(super) async fn explore(mut worker: Worker) {
         let (start, style) = worker.random.weighted(&[
             (8, (compacted, Style::Plain)),
             (2, (compacted - 1, Style::Plain)),
-            (3, (newest - distance, Style::AsksProgress)),
+            (3, (newest - distance, Style::RequestsProgress)),
             (3, (newest + distance, Style::Plain)),
             (1, (newest, Style::Slow)),
             (1, (newest, Style::SlowFromStart)),
         ]);
-        // A watch from far back makes the server read everyone's history.
+        // The start is at most 2,000 revisions back, because an older one makes the server read much history of unrelated keys.
         let after = start.max(newest - 2_000).max(1) - 1;
         let length = worker.between(200, 700);
         watch(&mut worker, Plan { round: &round, after, style, length, is_over: &|| false }).await;
@@ -94,15 +96,15 @@ pub(super) async fn explore(mut worker: Worker) {
 /// Keeps a watch open from before a fault until the cluster has recovered, from the current or a distant future revision.
 pub(super) async fn outlast_faults(mut worker: Worker, is_future: bool) {
     let run = Rc::clone(&worker.run);
-    // With no more members than clients, each member always has both kinds.
-    worker.pinned = (run.served().len() <= 5).then(|| worker.endpoint());
+    // With at most five members, each has its own client of this role. Pinning then gives every member both a current and a future watch at all times.
+    worker.pinned = (run.client_endpoints().len() <= 5).then(|| worker.endpoint());
     while !run.is_stopped() {
         let round = current(&run, Workload::Kubernetes);
-        let turn = run.hints.turn.get();
+        let fault_group = run.hints.fault_group.get();
         let after = run.hints.revision.get() + if is_future { 1_000_000 } else { 0 };
         let is_over = || match is_future {
             true => current(&run, Workload::Kubernetes) != round,
-            false => run.hints.turn.get() != turn,
+            false => run.hints.fault_group.get() != fault_group,
         };
         let length = Duration::from_secs(40);
         watch(&mut worker, Plan { round: &round, after, style: Style::Plain, length, is_over: &is_over })
@@ -110,47 +112,48 @@ pub(super) async fn outlast_faults(mut worker: Worker, is_future: bool) {
     }
 }
 
-/// Records a watch. Returns the revision up to which it has seen everything; none if the next one is compacted.
+/// Runs and records one watch. Returns the revision up to which it has received all events, or `None` if a compaction canceled it.
 async fn watch(worker: &mut Worker, plan: Plan<'_>) -> Option<i64> {
     let run = Rc::clone(&worker.run);
     let mut received = Received { items: Vec::new(), position: Some(plan.after), last_event: 0 };
-    let work = async |to: Connection| {
-        follow(&run, &to, &plan, &mut received).await.map_err(Failed)?;
+    let work = async |connection: Connection| {
+        follow(&run, &connection, &plan, &mut received).await.map_err(Failed)?;
         done(vector(&received.items))
     };
     worker.operate(&plan.round.file, "watch", &plan.after.to_string(), work).await;
     received.position
 }
 
-async fn follow(run: &Run, to: &Connection, plan: &Plan<'_>, received: &mut Received) -> Result<(), Error> {
+/// Opens the stream, creates the watch, and collects its responses in `received` until the plan is over.
+async fn follow(run: &Run, connection: &Connection, plan: &Plan<'_>, received: &mut Received) -> Result<(), Error> {
     let (requests, mut queue) = mpsc::unbounded_channel();
     let send = |request| _ = requests.send(WatchRequest { request_union: Some(request) });
     let create = |start_revision| {
         send(CreateRequest(WatchCreateRequest {
-            key: bytes(&plan.round.folder),
-            range_end: end_of(&plan.round.folder),
+            key: bytes(&plan.round.prefix),
+            range_end: prefix_end(&plan.round.prefix),
             start_revision,
-            prev_kv: plan.style != Style::AsksProgress,
+            prev_kv: plan.style != Style::RequestsProgress,
             progress_notify: true,
             ..WatchCreateRequest::default()
         }));
     };
     let start = if run.options.plants("from-now") { 0 } else { plan.after + 1 };
-    let mut ballast = if matches!(plan.style, Style::Slow | Style::SlowFromStart) { BALLAST } else { 0 };
-    (0..ballast).for_each(|_| create(0));
+    let mut fillers = if matches!(plan.style, Style::Slow | Style::SlowFromStart) { FILLER_WATCHES } else { 0 };
+    (0..fillers).for_each(|_| create(0));
     if plan.style != Style::SlowFromStart {
         create(start);
     }
     let opening =
-        to.client.open(Method::Watch, stream::poll_fn(move |context| queue.poll_recv(context)), false);
-    let mut responses: Answers<WatchResponse> = timeout(LIMIT, opening).await.unwrap_or(Err(Error::Late))?;
+        connection.client.open(Method::Watch, stream::poll_fn(move |context| queue.poll_recv(context)), false);
+    let mut responses: Responses<WatchResponse> = timeout(REQUEST_TIMEOUT, opening).await.unwrap_or(Err(Error::Late))?;
     let mut length = plan.length;
-    if ballast > 0 {
-        run.rest(STALL).await;
+    if fillers > 0 {
+        run.sleep_unless_stopped(STALL).await;
         if plan.style == Style::SlowFromStart {
             create(start);
         }
-        run.rest(STALL / 5).await;
+        run.sleep_unless_stopped(STALL / 5).await;
         length += STALL / 2;
     }
 
@@ -158,15 +161,15 @@ async fn follow(run: &Run, to: &Connection, plan: &Plan<'_>, received: &mut Rece
     let mut next_request = Instant::now();
     let mut id = None;
     while Instant::now() < until && !run.is_stopped() && !(plan.is_over)() {
-        if plan.style == Style::AsksProgress && id.is_some() && Instant::now() >= next_request {
+        if plan.style == Style::RequestsProgress && id.is_some() && Instant::now() >= next_request {
             send(ProgressRequest(WatchProgressRequest {}));
             next_request = Instant::now() + POLL;
         }
         let Ok(next) = timeout(POLL, responses.message()).await else { continue };
         let Ok(Some(response)) = next else { break };
-        // Watches are created in the order of their requests.
-        if response.created && ballast > 0 {
-            ballast -= 1;
+        // Watches are created in the order of their requests, so the first confirmations belong to the filler watches, which are now canceled.
+        if response.created && fillers > 0 {
+            fillers -= 1;
             send(CancelRequest(WatchCancelRequest { watch_id: response.watch_id }));
             continue;
         }
@@ -182,9 +185,13 @@ async fn follow(run: &Run, to: &Connection, plan: &Plan<'_>, received: &mut Rece
     Ok(())
 }
 
+/// What one watch has received.
 struct Received {
+    /// The events and notices, as EDN.
     items: Vec<String>,
+    /// The revision up to which all events have arrived, or `None` after a compaction canceled the watch.
     position: Option<i64>,
+    /// The revision of the last event, to detect a revision that is split over two responses.
     last_event: i64,
 }
 

@@ -1,4 +1,4 @@
-//! Short proofs of the usual reasons why a search fails. Each holds whatever the other operations did.
+//! Finds short proofs for the usual reasons why no linearizable order exists. Each proof names a few operations that contradict each other, whatever the other operations did.
 
 use super::{Call, NIL, Step, TOKEN, VALUE, number};
 use crate::Witness;
@@ -7,7 +7,7 @@ use crate::history::Operation;
 /// The rule, the reason and the witnesses.
 type Proof = (&'static str, String, Vec<Witness>);
 
-/// `read` found a value of a register that had been replaced before it began.
+/// Proves that `read` returned a register's value that was never written, or that had been replaced before the read began.
 pub(super) fn stale_value(read: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> {
     let (_, found) = read.observed().next()?;
     let read = read.operation;
@@ -22,7 +22,7 @@ pub(super) fn stale_value(read: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> 
     let (newer, value) = calls.iter().find_map(|call| {
         let (_, value) = call.written().chain(call.observed()).next()?;
         let is_between =
-            call.operation.precedes(read) && source.is_none_or(|one| one.precedes(call.operation));
+            call.operation.precedes(read) && source.is_none_or(|operation| operation.precedes(call.operation));
         (is_between && value != found).then_some((call.operation, value))
     })?;
     let [found, value] = [spelling(found, read), spelling(value, newer)];
@@ -30,10 +30,10 @@ pub(super) fn stale_value(read: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> 
         "Client {} found the value {found}, although {value} had replaced it before the request began.",
         read.process
     );
-    Some(("stale-read", reason, [read, newer].into_iter().chain(source).map(|one| one.witness()).collect()))
+    Some(("stale-read", reason, [read, newer].into_iter().chain(source).map(|operation| operation.witness()).collect()))
 }
 
-/// `call` returned a version of a register that had been passed before it began.
+/// Proves that `call` saw a version of a register although a newer version existed before the call began.
 pub(super) fn stale_version(call: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> {
     let (found, late) = (call.version()?.saturating_sub(call.operation.is_write().into()), call.operation);
     let newer = calls.iter().find(|other| other.operation.precedes(late) && other.version() > Some(found))?;
@@ -44,7 +44,7 @@ pub(super) fn stale_version(call: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof
     Some(("stale-read", reason, vec![late.witness(), newer.operation.witness()]))
 }
 
-/// `call` and another one have different values for one version of a register.
+/// Proves that `call` and another call have different values for the same version of a register.
 pub(super) fn two_values(call: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> {
     let (version, value) = (call.version()?, |call: &Call<'_>| call.written().chain(call.observed()).next());
     let other = calls.iter().find(|other| other.version() == Some(version) && value(other) != value(call))?;
@@ -52,16 +52,16 @@ pub(super) fn two_values(call: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> {
     Some(("not-linearizable", format!("Version {version} has two values."), witnesses))
 }
 
-/// A value of the state, as this operation has it.
+/// Formats a number from the model's state as `operation` spells it in the history. Strings and keywords are only hashes in the state.
 fn spelling(value: i64, operation: &Operation<'_>) -> String {
     let Some((input, output, _)) = operation.split_version() else { return value.to_string() };
     let mut all = [input, output].into_iter().chain(input.list().unwrap_or_default());
-    all.find(|one| number(one) == Some(value)).unwrap_or(output).to_string()
+    all.find(|operation| number(operation) == Some(value)).unwrap_or(output).to_string()
 }
 
-/// `write` succeeded under a token that was no longer valid.
+/// Proves that `write` succeeded with a fencing token that had been released or superseded before the write began.
 pub(super) fn stale_token(write: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> {
-    let (_, token) = write.observed().find(|(place, _)| *place == TOKEN)?;
+    let (_, token) = write.observed().find(|(slot, _)| *slot == TOKEN)?;
     calls.iter().filter(|call| call.operation.precedes(write.operation)).find_map(|call| {
         let event = match *call.steps.first()? {
             Step::Release(released) if released == token => "that token had been released".to_owned(),

@@ -1,4 +1,4 @@
-//! Translates writes and current reads for the model of etcd's keys, which also knows comparisons and versions.
+//! Checks that the writes and the reads of the current revision are linearizable. They are translated for the `linearizability` crate, whose model of etcd's keys also covers comparisons and versions.
 
 use linearizability::{Body, Compare, History, KeyValue, Order, Request, Response, Target};
 
@@ -6,6 +6,7 @@ use super::{Access, Change, Sequence};
 use crate::findings::{Findings, MAX_STEPS};
 use crate::history::Outcome;
 
+/// Searches for a linearizable order of `accesses`. `sequence` supplies the revisions at which values were seen.
 pub(super) fn check(accesses: &[Access<'_>], sequence: &Sequence<'_>, findings: &mut Findings) {
     let mut history = History::default();
     let mut operations = Vec::new();
@@ -29,6 +30,7 @@ pub(super) fn check(accesses: &[Access<'_>], sequence: &Sequence<'_>, findings: 
     }
 }
 
+/// Encodes a key or a value. Big-endian bytes keep non-negative numbers in order.
 fn bytes(number: i64) -> Vec<u8> {
     number.to_be_bytes().into()
 }
@@ -50,6 +52,7 @@ fn request(access: &Access<'_>) -> Request {
     }
 }
 
+/// The response of a successful operation, in the model's form.
 fn body(access: &Access<'_>) -> Body {
     if access.has_written() {
         let bodies = access.writes.iter().map(|(_, value)| match value {

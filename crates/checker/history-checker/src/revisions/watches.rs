@@ -1,7 +1,6 @@
-//! etcd's guarantees for watches. A watch may be arbitrarily late, so it is judged only as far as it got.
+//! Checks etcd's guarantees for watches: events arrive once, in order and without gaps. A watch may lag by any amount, so it is checked only up to the last revision that it received.
 //!
-//! A watch returns changes, each with the previous version as a sixth item if the server sent it, and these notices:
-//! `[:progress revision]`, `[:compacted revision]`, and `[:split revision]` if a response continued the last one's revision.
+//! The result of a watch is a list of changes. Each has the key's previous version as a sixth item, if the server sent it. The list can also have these notices: `[:progress revision]`, `[:compacted revision]`, and `[:split revision]` if the events of one revision were split over two responses.
 
 use std::collections::HashSet;
 
@@ -13,7 +12,7 @@ use crate::history::Operation;
 
 #[derive(Clone, Copy)]
 enum Item {
-    /// With the previous version.
+    /// A change, and the key's previous version if the server sent it.
     Event(Change, Option<Change>),
     Progress(i64),
     Compacted(i64),
@@ -22,7 +21,7 @@ enum Item {
 
 pub(super) struct Watch<'a> {
     operation: &'a Operation<'a>,
-    /// The first revision that it asked for.
+    /// The start revision that the watch requested.
     start: i64,
     items: Vec<Item>,
 }
@@ -43,6 +42,7 @@ impl<'a> Watch<'a> {
         self.items.iter().filter(|item| matches!(item, Item::Event(..))).count()
     }
 
+    /// The changes that this watch shows, including previous versions.
     pub(super) fn reports(&self) -> impl Iterator<Item = Report<'a>> {
         let changes = self.items.iter().flat_map(|item| match *item {
             Item::Event(change, previous) => [Some(change), previous],
@@ -51,18 +51,19 @@ impl<'a> Watch<'a> {
         changes.flatten().map(|change| Report { change, by: self.operation })
     }
 
+    /// Compares the watch with the known sequence of changes, and reports each violated rule once.
     pub(super) fn check(&self, sequence: &Sequence<'_>, findings: &mut Findings) {
         let start = self.start;
-        let mut broken = HashSet::new();
+        let mut violated_rules = HashSet::new();
         let mut seen = HashSet::new();
-        // The highest revisions of an event and of a progress notification.
+        // `reached` is the highest revision of an event so far, and `promised` that of a progress notification.
         let mut reached = start - 1;
         let mut promised = start - 1;
-        // The known changes that are not due yet.
+        // The known changes that the watch has not passed yet.
         let mut ahead = sequence.changes.range((start, i64::MIN)..).map(|(_, report)| report).peekable();
         for (at, item) in self.items.iter().enumerate() {
             let mut report = |rule, what: String, other: Option<&Report<'_>>| {
-                if broken.insert(rule) {
+                if violated_rules.insert(rule) {
                     let witnesses = [self.witness(at)].into_iter().chain(other.map(Report::witness));
                     findings.add(rule, format!("A watch from revision {start} {what}."), witnesses.collect());
                 }
@@ -85,7 +86,7 @@ impl<'a> Watch<'a> {
                     };
                     let due = std::iter::from_fn(|| ahead.next_if(is_due));
                     let missed: Vec<_> =
-                        due.filter(|one| !seen.contains(&(one.change.revision, one.change.key))).collect();
+                        due.filter(|known| !seen.contains(&(known.change.revision, known.change.key))).collect();
                     if let Some(last) = missed.last() {
                         let rule =
                             if last.change.revision == start { "watch-first-lost" } else { "watch-gap" };
@@ -143,7 +144,7 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// True unless the next item belongs to the same revision.
+    /// Whether the item `at` is the last one of `revision`.
     fn ends_revision(&self, at: usize, revision: i64) -> bool {
         match self.items.get(at + 1) {
             Some(Item::Event(next, _)) => next.revision != revision,
@@ -152,7 +153,7 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// Shows the items around one.
+    /// The watch as a witness, labelled with the items around the item `at`.
     fn witness(&self, at: usize) -> Witness {
         let first = at.saturating_sub(2);
         let shown = self.items.iter().take(at + 2).skip(first).map(|item| match item {

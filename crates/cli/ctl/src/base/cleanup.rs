@@ -1,7 +1,6 @@
 //! Removes unfinished files, which can hold decrypted data, also when a signal ends the command.
 //!
-//! A thread waits for the signal, since the command may be blocked. It holds the lock of the list until the process has ended, so the
-//! command can neither exit before the removal is complete, nor publish a half-removed directory.
+//! A separate thread waits for the signal, since the command may be blocked. That thread holds the lock on the list of unfinished paths until the process exits. So the command can neither exit before the removal is complete, nor publish a half-removed directory.
 
 use std::io::{self, Read as _};
 use std::os::unix::net::UnixStream;
@@ -13,7 +12,7 @@ use std::{fs, process, thread};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::{flag, low_level};
 
-/// Paths, each with what a signal does to it.
+/// The unfinished paths, each with the function that cleans it up after a signal.
 type List = Vec<(PathBuf, fn(&Path) -> io::Result<()>)>;
 
 fn list() -> MutexGuard<'static, List> {
@@ -21,26 +20,26 @@ fn list() -> MutexGuard<'static, List> {
     LIST.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A file or directory that is removed when this is dropped, or [`on_signals`].
+/// A file or directory that is removed when this guard is dropped, or when a signal arrives after a call of [`on_signals`].
 pub struct Unfinished {
     path: PathBuf,
     is_removed_on_drop: bool,
 }
 
 impl Unfinished {
-    /// Takes over a path that the caller has created.
+    /// Guards a path that the caller has created.
     pub fn new(path: PathBuf) -> Unfinished {
         list().push((path.clone(), remove));
         Unfinished { path, is_removed_on_drop: true }
     }
 
-    /// A directory that its owner removes. A signal only calls `empty`, so that the directory records the interruption.
+    /// Guards a directory that the caller removes itself, so dropping the guard removes nothing. A signal only calls `empty` on the directory, which stays and so records the interruption.
     pub fn contents(path: PathBuf, empty: fn(&Path) -> io::Result<()>) -> Unfinished {
         list().push((path.clone(), empty));
         Unfinished { path, is_removed_on_drop: false }
     }
 
-    /// Where it is.
+    /// The guarded path.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -51,19 +50,19 @@ impl Drop for Unfinished {
         let mut list = list();
         list.retain(|(path, _)| *path != self.path);
         if self.is_removed_on_drop {
-            // Fails if it was renamed.
+            // The removal fails if the finished file was renamed, which is the normal case.
             let _ = remove(&self.path);
         }
     }
 }
 
-/// Runs `work` before any removal by a signal, or never. It must not create or drop an [`Unfinished`].
+/// Runs `work` so that the cleanup after a signal cannot interrupt it: if the cleanup has begun, `work` never runs. `work` must not create or drop an [`Unfinished`], which would deadlock.
 pub fn uninterrupted<T>(work: impl FnOnce() -> T) -> T {
     let _list = list();
     work()
 }
 
-/// From now on, SIGINT, SIGTERM and SIGHUP remove all that is [`Unfinished`] before they end the process.
+/// Installs handlers for SIGINT, SIGTERM and SIGHUP, which remove every [`Unfinished`] path and then terminate the process.
 ///
 /// # Errors
 /// The process cannot get a thread or a file descriptor.
@@ -84,18 +83,18 @@ pub fn on_signals() -> io::Result<()> {
 
 fn end(signal: i32) {
     let list = list();
-    // The command still runs, and can create a file during a removal.
+    // The command still runs, and can create a file during a removal, so each path is cleaned three times.
     for (path, clean) in list.iter().cycle().take(3 * list.len()) {
         let _ = clean(path);
     }
-    // The first process of a container cannot kill itself.
+    // The first process of a container cannot kill itself with a signal, so it exits with the shell's code for the signal.
     if process::id() != 1 {
         let _ = low_level::emulate_default_handler(signal);
     }
     low_level::exit(128 + signal)
 }
 
-/// Whether the parent, such as `nohup`, has disabled a signal. Without /proc, that is assumed of SIGHUP.
+/// Whether the parent process, such as `nohup`, has set a signal to be ignored. Without /proc, only SIGHUP is assumed to be ignored.
 fn is_ignored(signal: i32) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask =

@@ -1,4 +1,4 @@
-//! The nodes of the trees of `cairn`, `etcdctl` and `etcdutl`, and what a command is given.
+//! The nodes of the command trees of `cairn`, `etcdctl` and `etcdutl`, and the parsed command line that a command receives.
 
 use std::pin::Pin;
 
@@ -15,13 +15,13 @@ type Task = Pin<Box<dyn Future<Output = Result<(), Failure>>>>;
 /// How a command runs.
 #[derive(Clone, Copy)]
 pub enum Run {
-    /// It connects to a cluster, and prints its results.
+    /// The command connects to a cluster, and prints its results.
     Client(fn(Call) -> Task),
-    /// It is one of etcdctl's in another tree. It keeps etcdctl's flags and results.
+    /// The command is an alias: one of etcdctl's commands in the tree of `cairn`. It keeps etcdctl's flags and results.
     Etcdctl(fn(Call) -> Task),
-    /// It works on files, and returns its standard output.
+    /// The command works on local files, and returns the text for standard output.
     Files(fn(&Call) -> Result<String, Failure>),
-    /// It is a program of its own, such as `cairn ctl`. It is in the tree for the help, and its caller runs it.
+    /// The command is a separate program, such as `cairn ctl`. It is in the tree only for the help; the caller of this crate runs it.
     Program,
 }
 
@@ -35,13 +35,13 @@ pub mod group {
     pub const CLUSTER: &str = "Operate a cluster";
     /// For backups, snapshots and data directories.
     pub const DATA: &str = "Back up, restore and migrate";
-    /// For what only tests need.
+    /// For commands that only tests need.
     pub const TESTS: &str = "Set up tests";
     /// For the other programs in the binary, and etcdctl's commands.
     pub const ETCD: &str = "Run etcd's tools";
     /// For commands that describe the binary.
     pub const ABOUT: &str = "Learn about this program";
-    /// All of them, the daily ones first.
+    /// All headings, with the most used commands first.
     pub const ALL: [&str; 7] = [KEYS, CHANGES, CLUSTER, DATA, TESTS, ETCD, ABOUT];
 }
 
@@ -55,9 +55,9 @@ pub struct Call {
     pub args: Vec<String>,
     /// The whole command line, without the program's name.
     pub(crate) line: Vec<String>,
-    /// The root of the tree that defines the command. That is etcdctl's for those that `cairn` borrows.
+    /// The root of the tree that defines the command. For an alias in `cairn`, this is the root of etcdctl's tree.
     pub(crate) root: &'static Command,
-    /// The command, after those above it.
+    /// The commands from the program's root down to the called command.
     pub(crate) path: Vec<&'static Command>,
 }
 
@@ -72,23 +72,23 @@ impl Call {
         self.path.first().copied().unwrap_or(self.root).name()
     }
 
-    /// Whether it is one of [`group::KEYS`].
+    /// Whether the command is in the group [`group::KEYS`].
     pub(crate) fn is_for_keys(&self) -> bool {
         self.command().group == group::KEYS
     }
 
-    /// The name with that of the family, such as `snapshot restore`.
+    /// The command's name with its family's name, such as `snapshot restore`.
     pub fn full_name(&self) -> String {
         names(&self.path[1..])
     }
 }
 
-/// The words that select a path.
+/// The names of the commands on a path, separated by spaces.
 pub fn names(path: &[&Command]) -> String {
     path.iter().map(|command| command.name()).collect::<Vec<_>>().join(" ")
 }
 
-/// Whether it connects to a cluster; for a family, whether all its commands do.
+/// Whether a command connects to a cluster. For a family, whether all its subcommands do.
 pub(crate) fn is_client(command: &Command) -> bool {
     match command.run {
         Some(run) => matches!(run, Run::Client(_) | Run::Etcdctl(_)),
@@ -96,21 +96,20 @@ pub(crate) fn is_client(command: &Command) -> bool {
     }
 }
 
-/// Whether it is a [`Run::Etcdctl`], or a family of them.
-pub fn is_borrowed(command: &Command) -> bool {
+/// Whether a command is one of etcdctl's that runs under the name `cairn` ([`Run::Etcdctl`]), or a family of such commands.
+pub fn is_etcdctl_alias(command: &Command) -> bool {
     match command.run {
         Some(run) => matches!(run, Run::Etcdctl(_)),
-        None => !command.below.is_empty() && command.below.iter().all(is_borrowed),
+        None => !command.below.is_empty() && command.below.iter().all(is_etcdctl_alias),
     }
 }
 
-/// A path with the flags that its last command inherits. A client gets those of a connection, in place of the ones that the
-/// commands for files share. The few copies that this needs live as long as the process.
+/// Returns `path` with the shared flags that its last command inherits. A command that connects to a cluster inherits the connection flags, instead of the flags that the commands for files share. The few modified copies of commands are leaked, so they live as long as the process.
 pub fn inherited(path: &[&'static Command]) -> Vec<&'static Command> {
     let mut path = path.to_vec();
     if let Some(last) = path.last().filter(|last| is_client(last)) {
         // etcdctl's commands do not check the cluster's ID, so they must not accept one.
-        let connection = if is_borrowed(last) { &GLOBAL[..] } else { &CONNECTION[..] };
+        let connection = if is_etcdctl_alias(last) { &GLOBAL[..] } else { &CONNECTION[..] };
         for (depth, above) in path.iter_mut().enumerate().filter(|(_, above)| !is_client(above)) {
             let shared = if depth == 0 { connection } else { &[] };
             *above = Box::leak(Box::new(Command { shared, ..**above }));

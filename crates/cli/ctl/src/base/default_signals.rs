@@ -1,4 +1,4 @@
-//! Makes SIGINT and SIGTERM end the process while no code handles them.
+//! Makes SIGINT and SIGTERM terminate the process while no code handles them.
 //!
 //! The kernel does that for most processes, with two exceptions. It drops such signals for the first process of a container.
 //! And tokio never removes its handler, so a signal is lost once the code that waited for it has finished.
@@ -11,7 +11,7 @@ use signal_hook::flag;
 
 static IS_UNHANDLED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 
-/// From now on, SIGINT and SIGTERM end the process.
+/// Makes SIGINT and SIGTERM terminate the process from now on.
 pub fn restore() {
     static INSTALL: Once = Once::new();
     IS_UNHANDLED.store(true, Ordering::SeqCst);
@@ -28,7 +28,7 @@ pub fn restore() {
     });
 }
 
-/// From now on the caller handles both signals. It must already be listening for them.
+/// Leaves SIGINT and SIGTERM to the caller from now on. The caller must already be listening for them.
 pub fn suspend() {
     IS_UNHANDLED.store(false, Ordering::SeqCst);
 }

@@ -6,7 +6,7 @@ use go_compat::json_string;
 /// The value of a field.
 #[derive(Clone, Copy)]
 pub(crate) enum Field<'a> {
-    /// Words.
+    /// A string.
     Text(&'a str),
     /// A number.
     Number(u64),

@@ -1,6 +1,6 @@
-//! Results in etcdctl's formats, one file each.
+//! Prints results in etcdctl's output formats. Each format has a submodule.
 
-mod answer;
+mod printable;
 mod fields;
 mod json;
 mod pieces;
@@ -16,7 +16,7 @@ use prost::Message as _;
 
 use super::failure::{BAD_FEATURE, Failure, NO_READER};
 
-pub(crate) use answer::{Health, Printable};
+pub(crate) use printable::{Health, Printable};
 pub(crate) use json::{Json, message};
 use pieces::Pieces;
 pub(crate) use printer::Printer;
@@ -57,6 +57,15 @@ impl Output {
         Ok(Output { format, hex: flags.is_set("hex"), value_only: false })
     }
 
+    /// Whether `--write-out` selects JSON, for a `command` that supports only the formats `simple` and `json`. Fails for any other format.
+    pub(crate) fn is_json(&self, command: &str) -> Result<bool, Failure> {
+        match self.format {
+            Format::Simple => Ok(false),
+            Format::Json => Ok(true),
+            _ => Err(Failure::new(BAD_FEATURE, format!("{command} supports only --write-out=simple or json"))),
+        }
+    }
+
     /// Prints values without their keys.
     pub(crate) fn values_only(self) -> Output {
         Output { value_only: true, ..self }
@@ -66,20 +75,20 @@ impl Output {
     ///
     /// # Errors
     /// The format does not support this result, or standard output is closed.
-    pub(crate) fn show(&self, answer: &Printable<'_>) -> Result<(), Failure> {
+    pub(crate) fn show(&self, response: &Printable<'_>) -> Result<(), Failure> {
         let out = &mut Printer::new();
         let printed = match self.format {
             Format::Simple => {
-                simple::show(answer, self.hex, self.value_only, out);
+                simple::show(response, self.hex, self.value_only, out);
                 Some(())
             }
-            Format::Fields => fields::show(answer, self.hex, out),
+            Format::Fields => fields::show(response, self.hex, out),
             Format::Json => {
-                json::show(answer, self.hex, out);
+                json::show(response, self.hex, out);
                 Some(())
             }
-            Format::Protobuf => protobuf(answer, out)?,
-            Format::Table => table::show(answer).map(|table| out.text(&table).end_record()),
+            Format::Protobuf => protobuf(response, out)?,
+            Format::Table => table::show(response).map(|table| out.text(&table).end_record()),
         };
         printed.ok_or_else(|| {
             let format = format!("{:?}", self.format).to_lowercase();
@@ -89,18 +98,18 @@ impl Output {
     }
 }
 
-/// Prints the encoded message. For leases, as in etcdctl, it is the header alone. None if etcdctl does not support the result.
-fn protobuf(answer: &Printable<'_>, out: &mut Printer) -> Result<Option<()>, Failure> {
+/// Prints a response as an encoded protobuf message. For leases only the header is printed, as in etcdctl. Returns `None` if etcdctl does not support this format for the response.
+fn protobuf(response: &Printable<'_>, out: &mut Printer) -> Result<Option<()>, Failure> {
     let header = |header: &Option<ResponseHeader>| header.unwrap_or_default().encode_to_vec();
     let mut in_pieces = |pieces: Pieces<'_>| {
         pieces.for_each(|piece| out.bytes(piece).end_record());
         Ok(Some(()))
     };
-    let encoded = match answer {
-        Printable::Get(answer) => return in_pieces(Pieces::of_range(answer)),
-        Printable::Put(answer) => answer.encode_to_vec(),
-        Printable::Del(answer) => return in_pieces(Pieces::of_deletion(answer)),
-        Printable::Txn(answer) => answer.encode_to_vec(),
+    let encoded = match response {
+        Printable::Get(response) => return in_pieces(Pieces::of_range(response)),
+        Printable::Put(response) => response.encode_to_vec(),
+        Printable::Del(response) => return in_pieces(Pieces::of_deletion(response)),
+        Printable::Txn(response) => response.encode_to_vec(),
         Printable::Watch(notice) => WatchResponse {
             header: Some(notice.header),
             events: notice.events.clone(),
@@ -109,37 +118,37 @@ fn protobuf(answer: &Printable<'_>, out: &mut Printer) -> Result<Option<()>, Fai
             ..WatchResponse::default()
         }
         .encode_to_vec(),
-        Printable::Grant(answer) => header(&answer.header),
-        Printable::KeepAlive(answer) => header(&answer.header),
-        Printable::TimeToLive(answer, _) => header(&answer.header),
-        Printable::Leases(answer) => header(&answer.header),
+        Printable::Grant(response) => header(&response.header),
+        Printable::KeepAlive(response) => header(&response.header),
+        Printable::TimeToLive(response, _) => header(&response.header),
+        Printable::Leases(response) => header(&response.header),
         Printable::Revoke(..) => {
             let message = "marshal unsupported for type *clientv3.LeaseRevokeResponse";
             return Err(Failure::new(BAD_FEATURE, message));
         }
-        Printable::MemberAdd(answer) => answer.encode_to_vec(),
-        Printable::MemberRemove(_, answer) => answer.encode_to_vec(),
-        Printable::MemberUpdate(_, answer) => answer.encode_to_vec(),
-        Printable::MemberPromote(_, answer) => answer.encode_to_vec(),
-        Printable::MemberList(answer) => answer.encode_to_vec(),
-        Printable::Alarm(answer) => answer.encode_to_vec(),
-        Printable::RoleAdd(_, answer) => answer.encode_to_vec(),
-        Printable::RoleGet(_, answer) => answer.encode_to_vec(),
-        Printable::RoleDelete(_, answer) => answer.encode_to_vec(),
-        Printable::RoleList(answer) => answer.encode_to_vec(),
-        Printable::RoleGrant(_, answer) => answer.encode_to_vec(),
-        Printable::RoleRevoke(_, _, _, answer) => answer.encode_to_vec(),
-        Printable::UserAdd(_, answer) => answer.encode_to_vec(),
-        Printable::UserGet(_, answer) => answer.encode_to_vec(),
-        Printable::UserList(answer) => answer.encode_to_vec(),
-        Printable::UserPassword(answer) => answer.encode_to_vec(),
-        Printable::UserGrant(_, _, answer) => answer.encode_to_vec(),
-        Printable::UserRevoke(_, _, answer) => answer.encode_to_vec(),
-        Printable::UserDelete(_, answer) => answer.encode_to_vec(),
-        Printable::AuthStatus(answer) => answer.encode_to_vec(),
+        Printable::MemberAdd(response) => response.encode_to_vec(),
+        Printable::MemberRemove(_, response) => response.encode_to_vec(),
+        Printable::MemberUpdate(_, response) => response.encode_to_vec(),
+        Printable::MemberPromote(_, response) => response.encode_to_vec(),
+        Printable::MemberList(response) => response.encode_to_vec(),
+        Printable::Alarm(response) => response.encode_to_vec(),
+        Printable::RoleAdd(_, response) => response.encode_to_vec(),
+        Printable::RoleGet(_, response) => response.encode_to_vec(),
+        Printable::RoleDelete(_, response) => response.encode_to_vec(),
+        Printable::RoleList(response) => response.encode_to_vec(),
+        Printable::RoleGrant(_, response) => response.encode_to_vec(),
+        Printable::RoleRevoke(_, _, _, response) => response.encode_to_vec(),
+        Printable::UserAdd(_, response) => response.encode_to_vec(),
+        Printable::UserGet(_, response) => response.encode_to_vec(),
+        Printable::UserList(response) => response.encode_to_vec(),
+        Printable::UserPassword(response) => response.encode_to_vec(),
+        Printable::UserGrant(_, _, response) => response.encode_to_vec(),
+        Printable::UserRevoke(_, _, response) => response.encode_to_vec(),
+        Printable::UserDelete(_, response) => response.encode_to_vec(),
+        Printable::AuthStatus(response) => response.encode_to_vec(),
         Printable::Health(_) | Printable::Status(_) | Printable::HashKv(_) => return Ok(None),
-        Printable::MoveLeader(_, _, answer) => answer.encode_to_vec(),
-        Printable::Downgrade(_, answer) => answer.encode_to_vec(),
+        Printable::MoveLeader(_, _, response) => response.encode_to_vec(),
+        Printable::Downgrade(_, response) => response.encode_to_vec(),
     };
     out.bytes(&encoded);
     Ok(Some(()))
@@ -148,14 +157,14 @@ fn protobuf(answer: &Printable<'_>, out: &mut Printer) -> Result<Option<()>, Fai
 /// Writes bytes to standard output, and flushes.
 ///
 /// # Errors
-/// Standard output is closed. If its reader has gone, as in `etcdctl get … | head`, nothing is said.
+/// Standard output is closed. If the reader has closed the pipe, as in `etcdctl get … | head`, the failure has no message.
 pub(crate) fn bytes(bytes: &[u8]) -> Result<(), Failure> {
     let mut stdout = tty::stdout();
-    stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(unwritten)
+    stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(write_failure)
 }
 
-/// The failure for an error of standard output.
-pub(crate) fn unwritten(error: io::Error) -> Failure {
+/// Converts an error in writing to standard output into the command's failure.
+pub(crate) fn write_failure(error: io::Error) -> Failure {
     match error.kind() {
         io::ErrorKind::BrokenPipe => Failure::reported(NO_READER),
         _ => error.into(),
@@ -165,7 +174,7 @@ pub(crate) fn unwritten(error: io::Error) -> Failure {
 /// Writes text to standard output.
 ///
 /// # Errors
-/// Those of [`bytes`].
+/// The errors of [`bytes`].
 pub(crate) fn text(text: &str) -> Result<(), Failure> {
     bytes(text.as_bytes())
 }
@@ -173,15 +182,15 @@ pub(crate) fn text(text: &str) -> Result<(), Failure> {
 /// Writes a line to standard output.
 ///
 /// # Errors
-/// Those of [`bytes`].
+/// The errors of [`bytes`].
 pub(crate) fn line(line: &str) -> Result<(), Failure> {
     text(&format!("{line}\n"))
 }
 
-/// Checks that standard output can take a snapshot file.
+/// Checks that standard output is redirected, so that a snapshot file can be written to it.
 ///
 /// # Errors
-/// It is a terminal.
+/// Standard output is a terminal.
 pub fn require_redirection() -> Result<(), Failure> {
     match tty::stdout().is_terminal() {
         true => Err(Failure::args(

@@ -7,7 +7,7 @@ use rustix::termios::LocalModes;
 use super::failure::Failure;
 use super::terminal::ModesOff;
 
-/// Prompts for a password. Without a terminal it is the next line of standard input.
+/// Prompts for a password. Without a terminal, the password is the next line of standard input.
 pub fn prompt(prompt: &str) -> io::Result<String> {
     let mut stdout = tty::stdout();
     write!(stdout, "{prompt}")?;
@@ -24,16 +24,16 @@ pub fn prompt(prompt: &str) -> io::Result<String> {
 /// Prompts for a new password twice.
 ///
 /// # Errors
-/// It is empty, or the two differ.
+/// The password is empty, or the two entries differ.
 pub(crate) fn prompt_new(user: &str) -> Result<String, Failure> {
-    let ask = |prompt: String| {
+    let read_password = |prompt: String| {
         self::prompt(&prompt).map_err(|error| Failure::args(format!("failed to ask password: {error}")))
     };
-    let first = ask(format!("Password of {user}: "))?;
+    let first = read_password(format!("Password of {user}: "))?;
     if first.is_empty() {
         return Err(Failure::args("empty password"));
     }
-    if ask(format!("Type password of {user} again for confirmation: "))? != first {
+    if read_password(format!("Type password of {user} again for confirmation: "))? != first {
         return Err(Failure::args("given passwords are different"));
     }
     Ok(first)

@@ -7,7 +7,7 @@ use api::human_size;
 /// How often the line is redrawn.
 const REDRAW: Duration = Duration::from_millis(100);
 
-/// The last line of standard error, if that is a terminal. It is erased at the end.
+/// A progress line at the bottom of standard error, if that is a terminal. The line is erased when this value is dropped.
 pub struct Line {
     drawn: Option<Instant>,
     is_shown: bool,
@@ -20,7 +20,7 @@ impl Line {
         Line { drawn: None, is_shown: tty::stderr().is_screen() }
     }
 
-    /// Shows so many bytes of a phase as done.
+    /// Shows that `done` of the `total` bytes of a phase are processed.
     pub fn draw(&mut self, phase: &str, done: u64, total: u64) {
         if !self.is_shown {
             return;

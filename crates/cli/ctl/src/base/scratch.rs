@@ -1,4 +1,4 @@
-//! Directories for unfinished files, under names that nothing else has.
+//! Temporary directories for unfinished files, with unique names.
 
 use std::fs::{self, DirEntry, File, Permissions};
 use std::io;
@@ -9,18 +9,18 @@ use rustix::process::geteuid;
 
 use super::cleanup::{self, Unfinished};
 
-/// The prefix of all names of `tempfile`. What a killed command or a profile leaves in a data directory does not stop a restore.
+/// The prefix of all names that `tempfile` creates. A restore ignores entries with this prefix, which a killed command or a profiler can leave in a data directory.
 pub const PREFIX: &str = ".tmp";
 
-/// A private directory. It is removed when dropped, on a signal, or else when the next one is created beside it.
+/// A private temporary directory. It is removed when dropped or on a signal. After a crash, it is removed when the next one is created in the same parent.
 pub struct Scratch {
-    /// Closed first, since NFS cannot remove a directory with an open file.
+    /// The lock that shows that the directory is in use. This field is dropped first, since NFS cannot remove a directory with an open file.
     _lock: File,
     dir: Unfinished,
 }
 
 impl Scratch {
-    /// Creates one in `parent`.
+    /// Creates a directory in `parent`, and removes the abandoned ones there.
     ///
     /// # Errors
     /// `parent` is missing or not writable.
@@ -37,7 +37,7 @@ impl Scratch {
         let private = Permissions::from_mode(0o700);
         let dir = tempfile::Builder::new().prefix(&prefix).permissions(private).tempdir_in(parent)?;
         let dir = Unfinished::new(dir.keep());
-        // The file gets its name once it is locked. Without that name, a directory never counts as abandoned.
+        // The file is named `lock` only once it is locked. A directory without that name never counts as abandoned, so no other process removes it meanwhile.
         let unlocked = dir.path().join("unlocked");
         let lock = File::create(&unlocked)?;
         if lock.try_lock().is_ok() {
@@ -46,13 +46,13 @@ impl Scratch {
         Ok(Scratch { _lock: lock, dir })
     }
 
-    /// Where it is.
+    /// The path of the directory.
     pub fn path(&self) -> &Path {
         self.dir.path()
     }
 }
 
-/// Whether a [`Scratch`] is this user's, and its process has ended.
+/// Whether a [`Scratch`] directory belongs to this user, and the process that created it has exited.
 fn is_abandoned(entry: &DirEntry) -> io::Result<bool> {
     let found = entry.metadata()?;
     let is_own = found.is_dir() && found.uid() == geteuid().as_raw();

@@ -1,13 +1,12 @@
 //! The flags that select the cluster, the state or the keys that one of Cairn's own commands works on.
 //!
-//! The parser takes an empty value for a flag that was left out, and keeps only the last value of a repeated flag. With these
-//! flags, a command would then quietly work on something else than was meant.
+//! The flag parser treats an empty value like a flag that was left out, and keeps only the last value of a repeated flag. With a selecting flag, a command would then silently work on other keys than intended, so both cases are refused.
 
 use go_compat::flags::Flags;
 
 use super::failure::Failure;
 
-/// An empty value of these usually comes from an unset shell variable.
+/// The flags that must not be empty. An empty value usually comes from an unset shell variable.
 const NEVER_EMPTY: [&str; 19] = [
     "at",
     "backup-cluster",
@@ -30,7 +29,7 @@ const NEVER_EMPTY: [&str; 19] = [
     "written",
 ];
 
-/// These look as if their values added up, as those of `--kind` and `--exclude` do.
+/// The flags that accept only one value, although a user may expect to repeat them like `--kind` and `--exclude`.
 const SINGLE: [&str; 3] = ["crd", "namespace", "tenant"];
 
 /// Refuses a selecting flag that is empty, or that has several values although only one would count.

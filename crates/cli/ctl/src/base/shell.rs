@@ -3,8 +3,7 @@
 use go_compat::flags::Flags;
 pub(crate) use tty::shell::word;
 
-/// The flags on a command line that another command needs to connect in the same way, each after a space. Passwords and tokens are
-/// left out.
+/// Returns the connection flags of a command line, each after a space, so that a printed command connects in the same way. Passwords and tokens are left out.
 pub(crate) fn connection_flags(flags: &Flags) -> String {
     const NAMES: [&str; 15] = [
         "cacert",

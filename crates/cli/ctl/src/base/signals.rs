@@ -4,7 +4,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::failure::Failure;
 
-/// SIGINT and SIGTERM.
+/// A listener for SIGINT and SIGTERM.
 pub(crate) struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -14,7 +14,7 @@ impl Signals {
     /// Catches the signals, which then no longer end the process.
     ///
     /// # Errors
-    /// The system refuses.
+    /// The operating system refuses to install a handler.
     pub(crate) fn catch() -> Result<Signals, Failure> {
         let (interrupt, terminate) = (SignalKind::interrupt(), SignalKind::terminate());
         let signals = Signals { interrupt: signal(interrupt)?, terminate: signal(terminate)? };
@@ -23,7 +23,7 @@ impl Signals {
     }
 
     /// Waits for a signal.
-    pub(crate) async fn come(&mut self) {
+    pub(crate) async fn recv(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}

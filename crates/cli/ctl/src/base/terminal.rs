@@ -10,7 +10,7 @@ pub(crate) fn width() -> Option<usize> {
     tty::stdout().is_terminal().then_some(if columns == 0 { 80 } else { columns })
 }
 
-/// Turns off modes of the terminal at standard input, and restores them when it is dropped.
+/// A guard that turns off modes of the terminal at standard input, such as echo, and restores them when it is dropped.
 pub(crate) struct ModesOff(Option<Termios>);
 
 impl ModesOff {

@@ -1,4 +1,4 @@
-//! The commands that operate a cluster. `usage` is `du` and `find`; `budget` and `replicas` are parts of `status` and `top`.
+//! The commands that operate a cluster. Most have a module of their name. The module `usage` has `du` and `find`; `agreement`, `budget`, `problems`, `replicas` and `standbys` are parts of `status`, `top` and `check cluster`.
 
 mod agreement;
 mod budget;

@@ -86,7 +86,7 @@ const SNAPSHOTS: &str = r#"  # Save a snapshot from the default endpoint
   # Save a snapshot from a member that requires a client certificate
   etcdctl --endpoints=https://10.0.0.1:2379 --cacert=ca.crt --cert=me.crt --key=me.key snapshot save backup.db"#;
 
-/// The root command. Suggestions for unknown names have the order of its subcommands.
+/// The root command. Suggestions for an unknown name are listed in the order of its subcommands.
 pub static ETCDCTL: Command = Command {
     usage: "etcdctl",
     short: "A simple command line client for etcd3.",
@@ -241,7 +241,7 @@ static COMMANDS: [Command; 25] = [
             Command {
                 usage: "keep-alive [options] <leaseID>",
                 short: "Keeps leases alive (renew)",
-                // The last words are a slip of etcd's.
+                // The odd `cobrautl.Exits` is a typo in etcd's help text, which is kept.
                 flags: &[switch(
                     "once",
                     "Resets the keep-alive time to its original value and cobrautl.Exits immediately",
@@ -631,7 +631,7 @@ async fn options(call: Call) -> Result<(), Failure> {
     crate::base::output::text(&format!("The following options can be passed to any command:\n\n{flags}"))
 }
 
-/// `help` is handled before any command runs.
+/// The body of `help`, which never runs, because `tree::perform` handles that command itself.
 async fn nothing(_: Call) -> Result<(), Failure> {
     Ok(())
 }

@@ -1,6 +1,6 @@
-//! The daily commands for keys. They need only etcd's API, and only the permissions for their keys.
+//! The everyday commands for keys. They need only etcd's API, and only the permissions for their keys.
 //!
-//! `put`, `del` and `watch` are etcdctl's, on a connection whose cluster is checked. The others have a file each.
+//! `put`, `del` and `watch` reuse etcdctl's commands, on a connection whose cluster ID is checked. The other commands have a module each.
 
 mod export;
 mod get;
@@ -131,7 +131,7 @@ const IMPORT: Command = Command {
 };
 
 async fn put(mut call: Call) -> Result<(), Failure> {
-    // etcdctl drops them, and so stores the first word of an unquoted value.
+    // etcdctl ignores further arguments, and so silently stores only the first word of an unquoted value.
     if call.args.len() > 2 {
         return Err(Failure::args("put needs one key and one value; quote a value that has spaces"));
     }
@@ -141,13 +141,13 @@ async fn put(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::args("--ttl cannot be combined with --lease or --ignore-lease"));
     }
     let connected = call.connect().await?;
-    let id = connected.ask(LeaseGrantRequest { ttl, id: 0 }).await?.id;
+    let id = connected.send(LeaseGrantRequest { ttl, id: 0 }).await?.id;
     request.lease = id;
-    let response = connected.ask(request).await;
-    // After another error the put may have happened, and the revocation would delete the key.
+    let response = connected.send(request).await;
+    // The lease is revoked only after these definite refusals. After any other error the put may have happened, and the revocation would delete the key.
     let refusals = [api::Error::PermissionDenied, api::Error::KeyNotFound, api::Error::RequestTooLarge];
     if response.as_ref().is_err_and(|error| refusals.into_iter().any(|refusal| error.is(refusal))) {
-        let _ = connected.ask(LeaseRevokeRequest { id }).await;
+        let _ = connected.send(LeaseRevokeRequest { id }).await;
     }
     connected.show(&Printable::Put(&response?))
 }

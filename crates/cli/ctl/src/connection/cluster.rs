@@ -3,12 +3,12 @@
 //! Three rules are enforced here, for all commands:
 //!
 //! - *One cluster.* A connection is used only after the member behind it has reported the right cluster ID. A broken connection is
-//!   not opened again silently: its replacement is checked, too, and must have the command's [`Landmark`]s.
-//! - *Current answers.* The member confirms with a quorum that it is up to date, and its data is not known to be damaged. Otherwise
+//!   not reopened silently: its replacement is checked too, and must match the command's [`Fingerprint`]s of the history.
+//! - *Current data.* The member confirms with a quorum that it is up to date, and its data is not known to be damaged. Otherwise
 //!   [`Cluster::finish`] fails.
 //! - *No waiting for a frozen endpoint.* All endpoints are tried at once, and the command uses one that responds.
 //!
-//! The commands for keys check a healthy member with one call (see [`api::confirmation`]). Any other endpoint needs several.
+//! The commands for keys, such as `get` and `put`, check a healthy member with one request (see [`api::confirmation`]). Any other endpoint needs several requests.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -20,43 +20,42 @@ use futures_util::TryFutureExt as _;
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 
-use super::landmark::Landmark;
-use super::link::{Doubt, Link, failure, gather, learner_refusal, no_response, silence};
-use super::survey::census::{Census, Row};
-use super::survey::{Survey, Surveyor};
+use super::fingerprint::Fingerprint;
+use super::link::{DataProblem, Link, failure, gather, learner_refusal, no_response, no_response_text};
+use super::scan::topology::{Topology, ServerRow};
+use super::scan::{Scan, ClusterScanner};
 use super::twins;
 use crate::base::client::{Error, Settings};
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
 use crate::base::output::Output;
-use crate::base::{sheet, shell};
+use crate::base::{human, shell};
 
-/// How long the other endpoints may take to report their cluster ID, once one of them can be used. They also get as long again as
-/// that one took.
+/// How long the other endpoints may take to report their cluster ID, once one endpoint is usable. The time that the usable endpoint needed is added to this.
 const IDENTITY_GRACE: Duration = Duration::from_millis(250);
 
 /// What a command needs from the member that it uses.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Needs {
-    /// Any data, however old.
+    /// Any response, even with stale data.
     Response,
-    /// Current data.
+    /// Data that a quorum has confirmed as current.
     Quorum,
-    /// Writes, which a learner refuses.
+    /// Current data, and the ability to write, which a learner lacks.
     Voter,
 }
 
 /// A member or a replica, with a connection to it or the reason why there is none.
-pub(crate) struct Reached {
+pub(crate) struct ServerLink {
     pub(crate) name: String,
     pub(crate) is_replica: bool,
     pub(crate) link: Result<Link, String>,
 }
 
-impl Reached {
-    fn of(row: &Row, survey: &Survey) -> Reached {
-        let is_replica = row.said.as_ref().is_ok_and(|own| own.is_replica);
-        Reached { name: row.name.clone(), is_replica, link: survey.link(row) }
+impl ServerLink {
+    fn of(row: &ServerRow, scan: &Scan) -> ServerLink {
+        let is_replica = row.overview.as_ref().is_ok_and(|own| own.is_replica);
+        ServerLink { name: row.name.clone(), is_replica, link: scan.link(row) }
     }
 }
 
@@ -68,11 +67,11 @@ pub(crate) struct Cluster {
     pub(crate) output: Output,
     pub(crate) settings: Settings,
     pub(crate) timeout: Duration,
-    surveyor: Surveyor,
+    scanner: ClusterScanner,
     needs: Needs,
     link: RefCell<Link>,
-    /// What every new connection must have.
-    landmarks: RefCell<Vec<Landmark>>,
+    /// The fingerprints of the history that every new connection must match.
+    fingerprints: RefCell<Vec<Fingerprint>>,
     /// The flags that lead a printed command to this cluster.
     pub(crate) flags: String,
 }
@@ -80,7 +79,7 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Connects with the flags and the environment of a command.
     pub(crate) async fn connect(call: &mut Call) -> Result<Cluster, Failure> {
-        // `get --consistency s` asks for an answer without a quorum.
+        // `get --consistency s` requests a serializable read, which needs no quorum.
         let needs_quorum = call.flags.text("consistency") != "s" || call.flags.is_given("at");
         Cluster::connect_for(call, if needs_quorum { Needs::Quorum } else { Needs::Response }).await
     }
@@ -96,17 +95,17 @@ impl Cluster {
     }
 
     async fn connect_for(call: &mut Call, needs: Needs) -> Result<Cluster, Failure> {
-        let find = async |surveyor: &Surveyor, wanted| Ok((choose(surveyor, wanted, needs).await?, ()));
+        let find = async |scanner: &ClusterScanner, wanted| Ok((choose(scanner, wanted, needs).await?, ()));
         Ok(Cluster::connect_by(call, needs, find).await?.0)
     }
 
-    /// Connects to the anchor of a survey. Endpoints of a second cluster are left to the caller.
-    pub(crate) async fn survey(call: &mut Call) -> Result<(Cluster, Survey), Failure> {
-        let find = async |surveyor: &Surveyor, wanted| {
-            let survey =
-                surveyor.survey().or_else(async |failure| Err(surveyor.advised(failure).await)).await?;
-            check_identities(&[(survey.anchor.endpoint.clone(), survey.anchor.header())], wanted)?;
-            Ok((survey.anchor.clone(), survey))
+    /// Scans the cluster, and uses the connection to the scan's anchor. The caller must check whether some endpoints belong to a second cluster.
+    pub(crate) async fn scan(call: &mut Call) -> Result<(Cluster, Scan), Failure> {
+        let find = async |scanner: &ClusterScanner, wanted| {
+            let scan =
+                scanner.scan().or_else(async |failure| Err(scanner.with_advice(failure).await)).await?;
+            check_identities(&[(scan.anchor.endpoint.clone(), scan.anchor.header())], wanted)?;
+            Ok((scan.anchor.clone(), scan))
         };
         Cluster::connect_by(call, Needs::Quorum, find).await
     }
@@ -114,27 +113,27 @@ impl Cluster {
     async fn connect_by<T>(
         call: &mut Call,
         needs: Needs,
-        find: impl AsyncFnOnce(&Surveyor, Option<u64>) -> Result<(Link, T), Failure>,
+        find: impl AsyncFnOnce(&ClusterScanner, Option<u64>) -> Result<(Link, T), Failure>,
     ) -> Result<(Cluster, T), Failure> {
         let wanted = wanted_cluster(call)?;
-        // Before the environment is merged into the flags.
+        // The flags are read before the environment is merged into them, so that printed commands repeat only what was typed.
         let given = shell::connection_flags(&call.flags);
         let (settings, output) = call.settings().await?;
         let user_agent = format!("cairn-{}/{}", call.name, env!("CARGO_PKG_VERSION"));
         let reads_kept_history = !call.is_for_keys() || call.flags.is_given("at");
         let confirms_status = call.is_for_keys() && needs != Needs::Response;
         let mut settings = Settings { user_agent, reads_kept_history, confirms_status, ..settings };
-        // The members decide how large a value can be.
+        // Without `--max-request-bytes`, the client sets no limit, and the members decide how large a value can be.
         if call.flags.int("max-request-bytes") <= 0 {
             settings.max_request_bytes = i32::MAX as usize;
         }
-        // These request fewer keys if a response is too large.
+        // These commands request fewer keys if a response is too large, so they can limit its size.
         if ["ls", "export", "import"].contains(&call.name) && call.flags.int("max-recv-bytes") <= 0 {
             settings.max_recv_bytes = 32 << 20;
         }
-        let surveyor = Surveyor::new(call, settings);
-        let Surveyor { settings, timeout, .. } = surveyor.clone();
-        let (link, found) = find(&surveyor, wanted).await?;
+        let scanner = ClusterScanner::new(call, settings);
+        let ClusterScanner { settings, timeout, .. } = scanner.clone();
+        let (link, found) = find(&scanner, wanted).await?;
         let ResponseHeader { cluster_id: id, revision, .. } = link.header();
         let endpoints = shell::word(settings.endpoints.join(",").as_bytes());
         let cluster = Cluster {
@@ -143,10 +142,10 @@ impl Cluster {
             output,
             settings,
             timeout,
-            surveyor,
+            scanner,
             needs,
             link: RefCell::new(link),
-            landmarks: RefCell::default(),
+            fingerprints: RefCell::default(),
             flags: format!("--cluster {id:x} --endpoints {endpoints}{given}"),
         };
         Ok((cluster, found))
@@ -158,39 +157,39 @@ impl Cluster {
     }
 
     /// Sends a request that is safe to repeat. If the member fails, it is sent once more over a new connection.
-    pub(crate) async fn ask<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
-        self.ask_among(1, Q::METHOD, request.encode_to_vec().into()).await
+    pub(crate) async fn send<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
+        self.send_encoded(1, Q::METHOD, request.encode_to_vec().into()).await
     }
 
-    /// As [`Cluster::ask`], for one of `count` encoded requests that share the link, and so get the sum of their timeouts.
-    pub(crate) async fn ask_among<A: prost::Message + Default>(
+    /// As [`Cluster::send`], for an encoded request that is one of `count` concurrent requests. They share the connection, so each gets `count` times the timeout.
+    pub(crate) async fn send_encoded<A: prost::Message + Default>(
         &self,
         count: usize,
         method: api::Method,
         request: bytes::Bytes,
     ) -> Result<A, Error> {
-        let ask = |request| async move {
+        let send = |request| async move {
             let link = self.link();
-            link.client.ask_bytes(method, request, Some(Instant::now() + link.timeout * count as u32)).await
+            link.client.call_bytes(method, request, Some(Instant::now() + link.timeout * count as u32)).await
         };
-        let error = match ask(request.clone()).await {
+        let error = match send(request.clone()).await {
             Ok(response) => return Ok(response),
             Err(error) => error,
         };
-        if !error.is_unavailable() || self.link().doubt().is_some() {
+        if !error.is_unavailable() || self.link().data_problem().is_some() {
             return Err(error);
         }
         match self.reconnect().await {
-            Ok(true) => ask(request).await,
+            Ok(true) => send(request).await,
             Ok(false) => Err(error),
             Err(failure) => Err(Error::Settings(failure.message.unwrap_or_default())),
         }
     }
 
-    /// Replaces the connection by one to a member with current data and the same history. False if no member is current.
+    /// Replaces the connection by one to a member with current data and the same history. Returns false if no member has current data.
     async fn reconnect(&self) -> Result<bool, Failure> {
-        let link = choose(&self.surveyor, Some(self.id), self.needs).await?;
-        if link.doubt().is_some() {
+        let link = choose(&self.scanner, Some(self.id), self.needs).await?;
+        if link.data_problem().is_some() {
             return Ok(false);
         }
         self.check_history(&link, true).await?;
@@ -198,21 +197,21 @@ impl Cluster {
         Ok(true)
     }
 
-    /// Makes every new connection prove that it has this landmark. It replaces an earlier one of its kind.
-    pub(crate) fn remember(&self, landmark: Landmark) {
-        let mut landmarks = self.landmarks.borrow_mut();
-        landmarks.retain(|other| std::mem::discriminant(other) != std::mem::discriminant(&landmark));
-        landmarks.push(landmark);
+    /// Requires every new connection to match this fingerprint. It replaces an earlier fingerprint of the same kind.
+    pub(crate) fn remember(&self, fingerprint: Fingerprint) {
+        let mut fingerprints = self.fingerprints.borrow_mut();
+        fingerprints.retain(|other| std::mem::discriminant(other) != std::mem::discriminant(&fingerprint));
+        fingerprints.push(fingerprint);
     }
 
-    /// Remembers the landmark of a revision, for a command that may run long enough to reconnect.
+    /// Remembers the fingerprint of a revision, for a command that may run long enough to reconnect.
     pub(crate) async fn remember_revision(&self, revision: i64) {
-        if let Some(landmark) = Landmark::change(&self.link(), revision).await {
-            self.remember(landmark);
+        if let Some(fingerprint) = Fingerprint::change(&self.link(), revision).await {
+            self.remember(fingerprint);
         }
     }
 
-    /// Fails unless the member has the landmarks. A connection that stayed open is not refused because they are compacted.
+    /// Fails unless the member matches all fingerprints. If their revisions are compacted, only a connection that `is_new` is refused.
     async fn check_history(&self, link: &Link, is_new: bool) -> Result<(), Failure> {
         let refusal = |why: &str| Err(Failure::new(ERROR, format!("{} {why}", link.endpoint)));
         let other = "now serves a cluster with the same ID but another history, such as a restored copy; \
@@ -220,12 +219,12 @@ impl Cluster {
         if link.header().revision < self.revision {
             return refusal(other);
         }
-        let landmarks = self.landmarks.borrow().clone();
-        for landmark in landmarks {
-            match landmark.is_at(link).await {
+        let fingerprints = self.fingerprints.borrow().clone();
+        for fingerprint in fingerprints {
+            match fingerprint.is_matched_by(link).await {
                 Ok(true) => {}
                 Err(error) if error.is(api::Error::Compacted) => {
-                    if is_new && landmark.is_required() {
+                    if is_new && fingerprint.is_required() {
                         return refusal(
                             "was reconnected, and the command cannot verify that it is still the same \
                              cluster, because the revisions to compare are compacted",
@@ -239,19 +238,19 @@ impl Cluster {
         Ok(())
     }
 
-    /// Checks again that the member is of this cluster and not damaged, and changes to another member if it is damaged.
+    /// Checks again that the member belongs to this cluster and is not damaged. If it is damaged, switches to another member.
     pub(crate) async fn refresh(&self) -> Result<(), Failure> {
-        let response = self.ask(StatusRequest {}).await;
-        let status = self.link().or_known(response).map_err(failure)?;
+        let response = self.send(StatusRequest {}).await;
+        let status = self.link().or_last_status(response).map_err(failure)?;
         check_identities(&[(self.link().endpoint, status.header.unwrap_or_default())], Some(self.id))?;
         self.link.borrow_mut().status.errors = status.errors;
-        if self.link().doubt().is_some() {
+        if self.link().data_problem().is_some() {
             self.reconnect().await?;
         }
         self.unless_current("the command has stopped")
     }
 
-    /// As [`Cluster::refresh`], and checks the landmarks, too: behind a proxy, an open connection can lead elsewhere.
+    /// As [`Cluster::refresh`], and also checks the fingerprints, because behind a proxy an open connection can lead to another cluster.
     pub(crate) async fn verify(&self) -> Result<(), Failure> {
         self.refresh().await?;
         self.check_history(&self.link(), false).await
@@ -272,9 +271,9 @@ impl Cluster {
         self.unless_current("nothing was done")
     }
 
-    /// The result of a command that has printed its answer.
+    /// Returns the result of a command that has printed its output: a failure if the member's data may be stale or corrupt.
     pub(crate) fn finish(&self) -> Result<(), Failure> {
-        let is_old = self.link().doubt() == Some(Doubt::NoQuorum);
+        let is_old = self.link().data_problem() == Some(DataProblem::NoQuorum);
         self.unless_current(if is_old {
             "this output may be out of date"
         } else {
@@ -284,43 +283,43 @@ impl Cluster {
 
     fn unless_current(&self, consequence: &str) -> Result<(), Failure> {
         let link = self.link();
-        let why = match link.doubt() {
+        let why = match link.data_problem() {
             None => return Ok(()),
-            Some(Doubt::NoQuorum) => "cannot reach a quorum",
-            Some(Doubt::Damaged) => {
+            Some(DataProblem::NoQuorum) => "cannot reach a quorum",
+            Some(DataProblem::Damaged) => {
                 "has corrupt data (see `cairn status`); add another member to --endpoints"
             }
-            Some(Doubt::Disputed) => {
+            Some(DataProblem::Disputed) => {
                 "may have corrupt data: the members' data differs (alarm CORRUPT; see `cairn status`)"
             }
         };
         Err(Failure::new(ERROR, format!("{consequence}: {} {why}", link.endpoint)))
     }
 
-    /// Surveys from the connection in use. The rows are all members, or the replica in use: commands stay with it.
-    pub(crate) async fn rows(&self) -> Result<(Vec<Row>, Survey), Failure> {
-        // This replaces a broken connection.
-        self.ask(StatusRequest {}).await.map_err(failure)?;
-        let survey = self.surveyor.glance(Some(self.link())).await?;
-        let replica = survey.census.replicas.iter().find(|row| row.endpoint == survey.anchor.endpoint);
-        Ok((replica.map_or_else(|| survey.census.members.clone(), |row| vec![row.clone()]), survey))
+    /// Scans the cluster from the connection in use, and returns a row for each member. If the connection leads to a replica, the only row is that replica's, because a command that was pointed at a replica stays with it.
+    pub(crate) async fn rows(&self) -> Result<(Vec<ServerRow>, Scan), Failure> {
+        // This request replaces the connection if it is broken.
+        self.send(StatusRequest {}).await.map_err(failure)?;
+        let scan = self.scanner.scan_without_quorum(Some(self.link())).await?;
+        let replica = scan.topology.replicas.iter().find(|row| row.endpoint == scan.anchor.endpoint);
+        Ok((replica.map_or_else(|| scan.topology.members.clone(), |row| vec![row.clone()]), scan))
     }
 
     /// Connects to each of [`Cluster::rows`].
-    pub(crate) async fn reach_all(&self) -> Result<Vec<Reached>, Failure> {
-        let (rows, survey) = self.rows().await?;
-        Ok(rows.iter().map(|row| Reached::of(row, &survey)).collect())
+    pub(crate) async fn reach_all(&self) -> Result<Vec<ServerLink>, Failure> {
+        let (rows, scan) = self.rows().await?;
+        Ok(rows.iter().map(|row| ServerLink::of(row, &scan)).collect())
     }
 
     /// Connects to all members, and then to all replicas that they know, each group by name. The endpoint in use can be a replica.
-    pub(crate) async fn reach_everyone(&self) -> Result<Vec<Reached>, Failure> {
-        // This replaces a broken connection.
-        self.ask(StatusRequest {}).await.map_err(failure)?;
-        let survey = self.surveyor.glance_at_all(self.link()).await?;
-        let Census { members, replicas, .. } = &survey.census;
-        let mut all = Vec::from_iter(members.iter().chain(replicas).map(|row| Reached::of(row, &survey)));
+    pub(crate) async fn reach_members_and_replicas(&self) -> Result<Vec<ServerLink>, Failure> {
+        // This request replaces the connection if it is broken.
+        self.send(StatusRequest {}).await.map_err(failure)?;
+        let scan = self.scanner.scan_all_without_quorum(self.link()).await?;
+        let Topology { members, replicas, .. } = &scan.topology;
+        let mut all = Vec::from_iter(members.iter().chain(replicas).map(|row| ServerLink::of(row, &scan)));
         let overviews =
-            Vec::from_iter(members.iter().chain(replicas).filter_map(|row| row.said.as_ref().ok()));
+            Vec::from_iter(members.iter().chain(replicas).filter_map(|row| row.overview.as_ref().ok()));
         let reported = api::diagnosis::replicas::newest(&overviews).into_values();
         let unnamed = reported.filter(|one| replicas.iter().all(|row| row.listed.id != one.id));
         all.extend(join_all(unnamed.map(|replica| self.reach_replica(replica))).await);
@@ -328,12 +327,12 @@ impl Cluster {
         Ok(all)
     }
 
-    /// Connects to a replica at one of its client URLs. A URL such as `localhost` can lead to any process, so the IDs decide.
-    pub(crate) async fn reach_replica(&self, replica: &Replica) -> Reached {
+    /// Connects to a replica at one of its client URLs. A URL such as `localhost` can lead to any process, so the cluster ID and the replica's ID are checked.
+    pub(crate) async fn reach_replica(&self, replica: &Replica) -> ServerLink {
         let took = self.link().took;
-        // A replica that reports to its source is not frozen, but it can be far away.
-        let limit = took + self.surveyor.grace(took) * if replica.is_current { 2 } else { 1 };
-        let settings = &self.surveyor.settings;
+        // A replica that reports to its source is not frozen, but it can be far away, so it gets twice the grace period.
+        let limit = took + self.scanner.grace(took) * if replica.is_current { 2 } else { 1 };
+        let settings = &self.scanner.settings;
         let has_secret = !settings.password.is_empty() || !settings.token.is_empty();
         let endpoint = &self.link().endpoint;
         let uses_tls =
@@ -342,7 +341,7 @@ impl Cluster {
             if has_secret && uses_tls && url.starts_with("http://") && !settings.endpoints.contains(url) {
                 return Err(format!("not asked, because the login at {url} would lack TLS: to allow that, add it to --endpoints"));
             }
-            let opened = timeout(limit, self.surveyor.open(url, None)).await.map_err(|_| silence(url))?;
+            let opened = timeout(limit, self.scanner.open(url, None)).await.map_err(|_| no_response_text(url))?;
             let link = opened.map_err(|failure| failure.message.unwrap_or_default())?;
             match (link.header().cluster_id, link.header().member_id) == (self.id, replica.id) {
                 true => Ok(link),
@@ -355,7 +354,7 @@ impl Cluster {
         let results = gather(attempts, Result::is_ok, |_| Duration::ZERO).await;
         let link = results.into_iter().flatten().min_by_key(Result::is_err);
         let link = link.unwrap_or_else(|| Err("it advertises no client URL".to_owned()));
-        Reached { name: sheet::name(&replica.name), is_replica: true, link }
+        ServerLink { name: human::one_line(&replica.name), is_replica: true, link }
     }
 
     /// Runs a request for each member at once. The result is none for a member that is much slower than the fastest.
@@ -363,11 +362,11 @@ impl Cluster {
         &self,
         requests: impl Iterator<Item = impl Future<Output = Result<T, E>>>,
     ) -> Vec<Option<Result<T, E>>> {
-        gather(requests, Result::is_ok, |took| self.surveyor.grace(took)).await
+        gather(requests, Result::is_ok, |took| self.scanner.grace(took)).await
     }
 }
 
-/// The cluster that `--cluster` names.
+/// Returns the cluster ID in `--cluster`, if the flag is given.
 pub(crate) fn wanted_cluster(call: &Call) -> Result<Option<u64>, Failure> {
     Ok(match call.flags.text("cluster") {
         "" => None,
@@ -384,16 +383,16 @@ pub(crate) fn require_named(call: &Call, endpoint: &str, header: ResponseHeader)
     check_identities(&[(endpoint.to_owned(), header)], wanted_cluster(call)?)
 }
 
-/// Tries all endpoints, and returns the most capable one that is up to date and undamaged, or else the one with the newest data.
-async fn choose(surveyor: &Surveyor, wanted: Option<u64>, needs: Needs) -> Result<Link, Failure> {
-    let settings = &surveyor.settings;
+/// Tries all endpoints. Of those that are up to date and undamaged, returns the one that supports most of Cairn's RPCs. If there is none, returns the one with the newest data.
+async fn choose(scanner: &ClusterScanner, wanted: Option<u64>, needs: Needs) -> Result<Link, Failure> {
+    let settings = &scanner.settings;
     let needs_quorum = needs != Needs::Response;
     let identities = &RefCell::new(Vec::new());
     let attempts = settings.endpoints.iter().map(|endpoint| async move {
-        let mut link = match surveyor.open(endpoint, None).await {
+        let mut link = match scanner.open(endpoint, None).await {
             Ok(link) => link,
             Err(Failure { code, message }) => {
-                return Err(Failure { code, message: surveyor.inquire(endpoint).await.or(message) });
+                return Err(Failure { code, message: scanner.why_not_serving(endpoint).await.or(message) });
             }
         };
         identities.borrow_mut().push((endpoint.clone(), link.header()));
@@ -404,21 +403,21 @@ async fn choose(surveyor: &Surveyor, wanted: Option<u64>, needs: Needs) -> Resul
             link.catch_up().await?;
         }
         let has_choice = needs_quorum && link.has_quorum && settings.endpoints.len() > 1;
-        let abilities = if has_choice { link.abilities().await } else { 0 };
-        Ok::<_, Failure>((link, abilities))
+        let rpc_support = if has_choice { link.rpc_support().await } else { 0 };
+        Ok::<_, Failure>((link, rpc_support))
     });
     let is_good = |result: &Result<(Link, u8), Failure>| {
-        result.as_ref().is_ok_and(|(link, _)| link.has_quorum && link.doubt() != Some(Doubt::Damaged))
+        result.as_ref().is_ok_and(|(link, _)| link.has_quorum && link.data_problem() != Some(DataProblem::Damaged))
     };
     let results = gather(attempts, is_good, |took| IDENTITY_GRACE + took).await;
     let identities = identities.take();
     check_identities(&identities, wanted)?;
-    // Of equal ones the last is the maximum, so this prefers the endpoint that was named first.
-    let best = results.iter().flatten().flatten().rev().max_by_key(|(link, abilities)| {
+    // `max_by_key` returns the last of equal elements, so the reversed order prefers the endpoint that was named first.
+    let best = results.iter().flatten().flatten().rev().max_by_key(|(link, rpc_support)| {
         let rank = if link.has_quorum { i64::from(!link.is_learner()) } else { link.header().revision };
         // A serializable read confirms no quorum. A member without a leader may have been cut off for long, so it comes last.
         let may_be_current = needs_quorum || link.status.leader != 0;
-        (link.has_quorum, link.doubt() != Some(Doubt::Damaged), may_be_current, rank, *abilities)
+        (link.has_quorum, link.data_problem() != Some(DataProblem::Damaged), may_be_current, rank, *rpc_support)
     });
     if let Some((link, _)) = best {
         if needs_quorum {
@@ -429,7 +428,7 @@ async fn choose(surveyor: &Surveyor, wanted: Option<u64>, needs: Needs) -> Resul
     Err(no_response(results.into_iter().flatten().filter_map(Result::err).collect()))
 }
 
-/// Refuses endpoints of different clusters, and of another cluster than `wanted`.
+/// Fails if the endpoints report different cluster IDs, or another ID than `wanted`.
 fn check_identities(identities: &[(String, ResponseHeader)], wanted: Option<u64>) -> Result<(), Failure> {
     let Some((first, header)) = identities.first() else { return Ok(()) };
     let expected = wanted.unwrap_or(header.cluster_id);
@@ -449,8 +448,8 @@ fn check_identities(identities: &[(String, ResponseHeader)], wanted: Option<u64>
 /// Refuses endpoints of different clusters that have the same ID.
 async fn check_twins(chosen: &Link, all: impl Iterator<Item = &Link>) -> Result<(), Failure> {
     let others: Vec<&Link> = all.filter(|other| other.endpoint != chosen.endpoint).collect();
-    let verdicts = join_all(others.iter().map(|other| twins::are_twins(chosen, other, &[]))).await;
-    let Some((twin, _)) = others.iter().zip(verdicts).find(|(_, is_twin)| *is_twin) else { return Ok(()) };
+    let results = join_all(others.iter().map(|other| twins::are_twins(chosen, other, &[]))).await;
+    let Some((twin, _)) = others.iter().zip(results).find(|(_, is_twin)| *is_twin) else { return Ok(()) };
     let why = "belong to different clusters with the same ID: list only one cluster in --endpoints";
     Err(Failure::new(ERROR, format!("{} and {} {why}", chosen.endpoint, twin.endpoint)))
 }

@@ -1,8 +1,6 @@
-//! Compares what members have after the same entries, while writes go on.
+//! Compares the state of members, such as their member lists, leases and roles, while writes continue.
 //!
-//! Members cannot be read at one index. So each is read in three rounds, and between two rounds all of them apply what any had committed.
-//! A member that has something in all three has it throughout, and so also at the index at which another member lacks it in the second.
-//! Only that counts as a difference. If the first round shows none, there is no other.
+//! Members cannot be read at the same Raft index. So each member is read in three rounds, and between two rounds all members apply what any of them had committed. A member that has a fact in all three rounds has it throughout, and so also at the index at which another member lacks it in the second round. Only such a fact counts as a difference. If the first round shows no difference, the other rounds are skipped.
 //!
 //! Keys can be read at one revision, so [`keys`] needs no rounds.
 
@@ -22,22 +20,21 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::link::{Link, reason};
 use crate::base::client::Error;
-use crate::base::sheet;
+use crate::base::human;
 
 const ROUNDS: usize = 3;
-/// The interval at which a member that is behind is asked again.
+/// The interval at which a member that is behind is polled.
 const POLL: Duration = Duration::from_millis(50);
-/// The roles that a member is asked for at once.
+/// The number of roles that are requested from a member concurrently.
 const ROLES_AT_ONCE: usize = 32;
-/// The facts that a message names for each group of members.
+/// The most facts that a message lists for each group of members.
 const NAMED: usize = 3;
 
 /// What is compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Subject {
     Members,
-    /// Read through the log from etcd, as all further ones but the revision and the leases are. etcd 3.4
-    /// panics at that entry.
+    /// etcd serves this subject through the Raft log, as it does alarms and roles. etcd 3.4 panics at the entry that reads the auth revision.
     AuthRevision,
     Revision,
     Leases,
@@ -58,22 +55,22 @@ impl fmt::Display for Subject {
     }
 }
 
-/// What one member has of a subject, in words.
+/// One member's state for a subject, as a set of phrases such as `the lease 7f`.
 type Facts = BTreeSet<String>;
 
-/// One round of a subject, by the names of the members that could be read.
+/// The facts of one round, by the name of each member that could be read.
 type Round<'a> = BTreeMap<&'a str, Facts>;
 
 /// A subject in which members differ.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Difference {
     pub(crate) subject: Subject,
-    /// The facts that only these members have.
+    /// For each group of members, by their names, the facts that only this group has.
     only: BTreeMap<Vec<String>, Vec<String>>,
 }
 
 impl Difference {
-    /// Whether it is about the member `id`.
+    /// Whether this is a difference in the member lists that concerns the member `id`.
     pub(crate) fn names_member(&self, id: u64) -> bool {
         self.subject == Subject::Members
             && self.only.values().flatten().any(|fact| fact.contains(&format!(" {id:x} ")))
@@ -104,21 +101,21 @@ impl fmt::Display for Difference {
 #[derive(Debug, Default)]
 pub(crate) struct Comparison {
     pub(crate) differences: Vec<Difference>,
-    /// For each subject that a member was left out of: its name and the reason.
+    /// For each subject for which a member could not be compared, that member's name and the reason.
     pub(crate) gaps: BTreeMap<Subject, String>,
 }
 
-/// Compares voters, given with their names. A member is left out if it needs more than `patience` to respond or to catch up.
+/// Compares voters, given with their names. A member is left out if it needs more than `max_wait` to respond or to catch up.
 pub(crate) async fn compare(
     members: &[(String, Link)],
     subjects: &[Subject],
-    patience: Duration,
+    max_wait: Duration,
 ) -> Comparison {
     let mut comparison = Comparison::default();
     if members.len() < 2 {
         return comparison;
     }
-    let compared = join_all(subjects.iter().map(|subject| compare_one(members, *subject, patience))).await;
+    let compared = join_all(subjects.iter().map(|subject| compare_one(members, *subject, max_wait))).await;
     for (subject, (difference, gap)) in subjects.iter().zip(compared) {
         comparison.differences.extend(difference);
         comparison.gaps.extend(gap.map(|gap| (*subject, gap)));
@@ -129,14 +126,14 @@ pub(crate) async fn compare(
 async fn compare_one(
     members: &[(String, Link)],
     subject: Subject,
-    patience: Duration,
+    max_wait: Duration,
 ) -> (Option<Difference>, Option<String>) {
     let mut members = Vec::from_iter(members);
     let (mut rounds, mut gap, mut goal) = (Vec::new(), None, 0);
     loop {
         let readings = members.iter().map(|(_, link)| async move {
-            catch_up(link, goal, patience).await?;
-            let read = timeout(patience, read(link, subject)).await.unwrap_or(Err(Error::Late));
+            catch_up(link, goal, max_wait).await?;
+            let read = timeout(max_wait, read(link, subject)).await.unwrap_or(Err(Error::Late));
             read.map_err(reason)
         });
         let mut round = Round::new();
@@ -148,12 +145,12 @@ async fn compare_one(
         }
         members.retain(|(name, _)| round.contains_key(name.as_str()));
         rounds.push(round);
-        let only = lasting(&rounds);
+        let only = lasting_differences(&rounds);
         if only.is_empty() || rounds.len() == ROUNDS {
             return ((!only.is_empty()).then_some(Difference { subject, only }), gap);
         }
-        let statuses = join_all(members.iter().map(|(_, link)| link.ask(StatusRequest {}))).await;
-        // A member without a status may have been ahead of all others.
+        let statuses = join_all(members.iter().map(|(_, link)| link.send(StatusRequest {}))).await;
+        // A member that returns no status is left out of later rounds, because it may have been ahead of all others.
         let mut has_status = statuses.iter().map(Result::is_ok);
         members.retain(|_| has_status.next() == Some(true));
         goal = statuses.iter().flatten().map(|status| status.raft_index).max().unwrap_or(0);
@@ -161,9 +158,9 @@ async fn compare_one(
 }
 
 /// Waits until a member has applied the entry `goal`.
-async fn catch_up(link: &Link, goal: u64, patience: Duration) -> Result<(), String> {
-    let until = Instant::now() + patience;
-    while goal > 0 && link.ask(StatusRequest {}).await.map_err(reason)?.raft_applied_index < goal {
+async fn catch_up(link: &Link, goal: u64, max_wait: Duration) -> Result<(), String> {
+    let until = Instant::now() + max_wait;
+    while goal > 0 && link.send(StatusRequest {}).await.map_err(reason)?.raft_applied_index < goal {
         if Instant::now() > until {
             return Err("it is behind the other members".to_owned());
         }
@@ -172,10 +169,10 @@ async fn catch_up(link: &Link, goal: u64, patience: Duration) -> Result<(), Stri
     Ok(())
 }
 
-/// The facts that some members have in every round and another one in none, by those that have them.
-fn lasting(rounds: &[Round<'_>]) -> BTreeMap<Vec<String>, Vec<String>> {
+/// Returns the facts that some members have in every round and another member has in no round, grouped by the members that have them.
+fn lasting_differences(rounds: &[Round<'_>]) -> BTreeMap<Vec<String>, Vec<String>> {
     let mut only: BTreeMap<Vec<String>, Vec<String>> = BTreeMap::new();
-    // It has only members that all earlier rounds have.
+    // The last round has only members that all earlier rounds have too.
     let Some(last) = rounds.last() else { return only };
     let count = |name: &str, fact: &String| rounds.iter().filter(|round| round[name].contains(fact)).count();
     for fact in BTreeSet::from_iter(last.values().flatten()) {
@@ -193,31 +190,31 @@ async fn read(link: &Link, subject: Subject) -> Result<Facts, Error> {
         Subject::Members => Facts::from_iter(link.members().await?.into_iter().map(|mut member| {
             member.peer_ur_ls.sort();
             let role = if member.is_learner { "learner" } else { "voter" };
-            format!("the {role} {:x} at {}", member.id, sheet::name(&member.peer_ur_ls.join(",")))
+            format!("the {role} {:x} at {}", member.id, human::one_line(&member.peer_ur_ls.join(",")))
         })),
         Subject::AuthRevision => {
             let revision = match link.overview().await?.auth_revision {
-                0 => link.ask(AuthStatusRequest {}).await?.auth_revision,
+                0 => link.send(AuthStatusRequest {}).await?.auth_revision,
                 revision => revision,
             };
             Facts::from([format!("auth revision {revision}")])
         }
         Subject::Revision => {
-            let header = link.ask(StatusRequest {}).await?.header.unwrap_or_default();
+            let header = link.send(StatusRequest {}).await?.header.unwrap_or_default();
             Facts::from([format!("revision {}", header.revision)])
         }
         Subject::Leases => {
-            let leases = link.ask(LeaseLeasesRequest {}).await?.leases;
+            let leases = link.send(LeaseLeasesRequest {}).await?.leases;
             leases.iter().map(|lease| format!("the lease {:x}", lease.id)).collect()
         }
         Subject::Alarms => {
-            Facts::from_iter(link.ask(AlarmRequest::default()).await?.alarms.iter().map(|one| {
+            Facts::from_iter(link.send(AlarmRequest::default()).await?.alarms.iter().map(|one| {
                 let kind = AlarmType::try_from(one.alarm).map_or("unknown", |kind| kind.as_str_name());
                 format!("the alarm {kind} for {:x}", one.member_id)
             }))
         }
         Subject::Roles => {
-            let roles = link.ask(AuthRoleListRequest {}).await?.roles;
+            let roles = link.send(AuthRoleListRequest {}).await?.roles;
             let each = stream::iter(roles).map(|role| read_role(link, role)).buffered(ROLES_AT_ONCE);
             each.try_concat().await?.into_iter().collect()
         }
@@ -225,13 +222,13 @@ async fn read(link: &Link, subject: Subject) -> Result<Facts, Error> {
 }
 
 async fn read_role(link: &Link, role: String) -> Result<Vec<String>, Error> {
-    let permissions = match link.ask(AuthRoleGetRequest { role: role.clone() }).await {
+    let permissions = match link.send(AuthRoleGetRequest { role: role.clone() }).await {
         Err(error) if error.is(api::Error::RoleNotFound) => return Ok(Vec::new()),
-        // For this role, some releases return a permission for all keys in place of the stored ones.
+        // For the role root, some releases return a permission for all keys instead of the stored permissions.
         Ok(_) if role == "root" => Vec::new(),
         response => response?.perm,
     };
-    let role = sheet::name(&role);
+    let role = human::one_line(&role);
     let described = permissions.iter().map(|one| {
         let (kind, key, end) =
             (one.perm_type().as_str_name(), one.key.escape_ascii(), one.range_end.escape_ascii());
@@ -252,23 +249,23 @@ mod tests {
         skipped: Option<usize>,
     ) -> BTreeMap<Vec<String>, Vec<String>> {
         // Each lease lives for these entries. The first one is never revoked.
-        let mut lives = Vec::from_iter((0..60).map(|granted| granted..granted + 1 + random.below(12)));
-        lives[0].end = usize::MAX;
+        let mut lifetimes = Vec::from_iter((0..60).map(|granted| granted..granted + 1 + random.below(12)));
+        lifetimes[0].end = usize::MAX;
         let (mut rounds, mut goal) = (Vec::new(), 0);
         for _ in 0..ROUNDS {
             let applied = ["a", "b", "c"].map(|name| (name, goal + random.below(10)));
             goal = applied.iter().map(|(_, index)| *index).max().unwrap_or(0);
             rounds.push(Round::from(applied.map(|(name, index)| {
                 let has =
-                    |lease: &usize| lives[*lease].contains(&index) && (name, Some(*lease)) != ("a", skipped);
-                (name, (0..lives.len()).filter(has).map(|lease| format!("the lease {lease}")).collect())
+                    |lease: &usize| lifetimes[*lease].contains(&index) && (name, Some(*lease)) != ("a", skipped);
+                (name, (0..lifetimes.len()).filter(has).map(|lease| format!("the lease {lease}")).collect())
             })));
         }
-        lasting(&rounds)
+        lasting_differences(&rounds)
     }
 
     #[test]
-    fn only_a_lasting_difference_counts() {
+    fn concurrent_writes_cause_no_false_difference() {
         testkit::seeds::each(0..5_000, |seed| {
             let random = &mut Random::new(seed);
             assert_eq!(compare_during_writes(random, None), BTreeMap::new());

@@ -6,10 +6,10 @@ use api::UnaryRequest;
 use tokio::time::Instant;
 
 use super::cluster::Cluster;
-use super::survey::Surveyor;
+use super::scan::ClusterScanner;
 use super::waiting;
 use crate::base::client::{Client, Error, Settings, settings};
-use crate::base::command::{Call, is_borrowed};
+use crate::base::command::{Call, is_etcdctl_alias};
 use crate::base::failure::{BAD_CONNECTION, Failure};
 use crate::base::output::{Output, Printable};
 
@@ -20,21 +20,21 @@ pub(crate) struct Connected {
     pub(crate) settings: Settings,
     /// The deadline from `--command-timeout`.
     pub(crate) until: Option<Instant>,
-    /// How long a command that lasts waits for a member when it ends. `etcdctl` has no limit.
-    pub(crate) patience: Option<Duration>,
+    /// How long a long-running command, such as `lock`, waits for a member during its last requests. `etcdctl` has no limit.
+    pub(crate) max_wait: Option<Duration>,
 }
 
 impl Call {
     /// Reads the settings and the format from flags and environment.
     ///
     /// # Errors
-    /// They are invalid.
+    /// A flag or an environment variable is invalid.
     pub(crate) async fn settings(&mut self) -> Result<(Settings, Output), Failure> {
         let settings = settings::read(self).await?;
         Ok((settings, Output::new(&self.flags)?))
     }
 
-    /// `--command-timeout`.
+    /// The value of `--command-timeout`.
     pub(crate) fn timeout(&self) -> Duration {
         self.flags.duration("command-timeout")
     }
@@ -50,24 +50,24 @@ impl Call {
         let (settings, output) = self.settings().await?;
         let until = Some(Instant::now() + self.timeout());
         let client = self.client(&settings).await?;
-        Ok(Connected { client, output, settings, until, patience: None })
+        Ok(Connected { client, output, settings, until, max_wait: None })
     }
 
-    /// As [`Call::connect`], for a command that has no timeout in etcdctl. Only `cairn` gives it a deadline.
-    pub(crate) async fn connect_patiently(&mut self) -> Result<Connected, Failure> {
+    /// As [`Call::connect`], for a command that has no timeout in etcdctl. It waits until a member responds. Only under the name `cairn` is that wait limited.
+    pub(crate) async fn connect_waiting(&mut self) -> Result<Connected, Failure> {
         let (settings, output) = self.settings().await?;
         waiting::for_member(self, &settings).await?;
         let client = self.client(&settings).await?;
-        let patience = waiting::limit(self);
-        let until = patience.map(|limit| Instant::now() + limit);
-        Ok(Connected { client, output, settings, until, patience })
+        let max_wait = waiting::limit(self);
+        let until = max_wait.map(|limit| Instant::now() + limit);
+        Ok(Connected { client, output, settings, until, max_wait })
     }
 
-    /// As [`connect`]. `cairn` adds why a login got no response.
+    /// As [`connect`]. Under the name `cairn`, a login that gets no response fails with a diagnosis of the cause.
     pub(crate) async fn client(&self, settings: &Settings) -> Result<Client, Failure> {
         match Client::connect(settings).await {
-            Err(error) if error.is_unavailable() && is_borrowed(self.command()) => {
-                let cause = Box::pin(waiting::diagnose(&Surveyor::new(self, settings.clone()))).await;
+            Err(error) if error.is_unavailable() && is_etcdctl_alias(self.command()) => {
+                let cause = Box::pin(waiting::diagnose(&ClusterScanner::new(self, settings.clone()))).await;
                 Err(Failure::new(BAD_CONNECTION, format!("{error}: {cause}")))
             }
             connected => connected.map_err(|error| Failure::new(BAD_CONNECTION, error)),
@@ -75,10 +75,10 @@ impl Call {
     }
 }
 
-/// Connects with other settings.
+/// Connects with the given settings, such as those for a single endpoint.
 ///
 /// # Errors
-/// Those of [`Client::connect`], with their exit code.
+/// The errors of [`Client::connect`], with their exit code.
 pub(crate) async fn connect(settings: &Settings) -> Result<Client, Failure> {
     Client::connect(settings).await.map_err(|error| Failure::new(BAD_CONNECTION, error))
 }
@@ -87,29 +87,29 @@ impl Connected {
     /// Sends a request with the timeout of the command.
     ///
     /// # Errors
-    /// Those of [`Client::ask`].
-    pub(crate) async fn ask<Q: UnaryRequest>(&self, question: Q) -> Result<Q::Response, Error> {
-        self.client.ask(question, self.until).await
+    /// The errors of [`Client::call`].
+    pub(crate) async fn send<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
+        self.client.call(request, self.until).await
     }
 
     /// Prints a response.
     ///
     /// # Errors
-    /// Those of [`Output::show`].
-    pub(crate) fn show(&self, answer: &Printable<'_>) -> Result<(), Failure> {
-        self.output.show(answer)
+    /// The errors of [`Output::show`].
+    pub(crate) fn show(&self, response: &Printable<'_>) -> Result<(), Failure> {
+        self.output.show(response)
     }
 }
 
-/// [`Call::connect`] for the commands for keys, which check the cluster.
+/// Implements [`Call::connect`] for the commands in the group for keys, which check the cluster's ID and that the member's data is current.
 async fn connect_checked(call: &mut Call) -> Result<Connected, Failure> {
     let cluster = Cluster::connect_to_voter(call).await?;
     cluster.require_current()?;
     let client = match call.name {
-        // It continues at another endpoint if its member fails.
+        // A watch continues at another endpoint if its member fails, so it needs a client for all endpoints.
         "watch" => connect(&cluster.settings).await?,
         _ => cluster.link().client,
     };
     let until = Some(Instant::now() + cluster.timeout);
-    Ok(Connected { client, output: cluster.output, settings: cluster.settings, until, patience: None })
+    Ok(Connected { client, output: cluster.output, settings: cluster.settings, until, max_wait: None })
 }

@@ -1,4 +1,4 @@
-//! Asks a member which keys differ between two revisions.
+//! Requests from a member the keys that differ between two revisions, with Cairn's `Diff` RPC.
 
 use api::Method;
 use api::cairnpb::{DiffRequest, DiffResponse, Difference};
@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::link::Link;
 use crate::base::client::Error;
 
-/// The range of a prefix, or of the one key of that name.
+/// Returns the key and the range end for all keys with a prefix. With `is_exact`, the range has only the key `prefix` itself.
 pub(crate) fn range(prefix: &Bytes, is_exact: bool) -> (Bytes, Bytes) {
     const ZERO: Bytes = Bytes::from_static(b"\0");
     match (is_exact, prefix.is_empty()) {
@@ -44,7 +44,7 @@ pub(crate) fn key(difference: &Difference) -> Option<&Bytes> {
     difference.before.as_ref().or(difference.after.as_ref()).map(|pair| &pair.key)
 }
 
-/// Whether a key is the same for its readers: it may have been written again with the same value.
+/// Whether two versions of a key have the same value and lease, even if their revisions differ.
 pub(crate) fn is_same(before: &KeyValue, after: &KeyValue) -> bool {
     (&before.value, before.lease) == (&after.value, after.lease)
 }

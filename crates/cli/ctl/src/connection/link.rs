@@ -15,9 +15,9 @@ use super::lost_quorum;
 use crate::base::client::{Client, Error, Settings};
 use crate::base::failure::{BAD_CONNECTION, ERROR, Failure};
 
-/// Why the data of a member cannot be called current.
+/// Why a member's data cannot be trusted to be current and correct.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Doubt {
+pub(crate) enum DataProblem {
     /// An alarm names the member, or it has found damage itself.
     Damaged,
     /// Members have different data, and no majority shows which one is damaged.
@@ -31,20 +31,20 @@ pub(crate) struct Link {
     pub(crate) endpoint: String,
     pub(crate) client: Client,
     pub(crate) timeout: Duration,
-    /// How long it took to connect and to log in.
+    /// How long the connection and the login took.
     pub(crate) took: Duration,
     pub(crate) is_cairn: bool,
     pub(crate) status: StatusResponse,
-    /// False if the member was asked to confirm with a quorum that it is up to date, and could not.
+    /// False if the member has failed to confirm with a quorum that it is up to date.
     pub(crate) has_quorum: bool,
-    /// Whether the member has found damage in its data. There may be no alarm for that.
+    /// Whether the member has found damage in its data, with or without an alarm.
     is_damaged: bool,
-    /// Set if the first status has shown that the member is up to date, and has found no damage.
+    /// Set if the response to the first status request has confirmed that the member is up to date and has found no damage.
     pub(crate) confirmation: Option<Confirmation>,
 }
 
 impl Link {
-    /// A learner refuses logins. It is sent `token` instead, if a voting member has issued one.
+    /// Connects to an endpoint, logs in and reads the status. A learner refuses logins, so it is sent `token` instead, if a voting member has issued one. Unless `needs_status` is set, a user who may not read the status gets only the member's identity.
     pub(crate) async fn open(
         settings: &Settings,
         http: &tls::Client,
@@ -55,7 +55,7 @@ impl Link {
     ) -> Result<Link, Failure> {
         let settings = Settings { single_connection: true, ..settings.at(endpoint) };
         let began = Instant::now();
-        let greet = async {
+        let handshake = async {
             let connected = match (Client::connect(&settings).await, token) {
                 (Err(error), Some(token)) if error.is(api::Error::NotSupportedForLearner) => {
                     let (user, password, token) = (String::new(), String::new(), token.to_owned());
@@ -68,9 +68,9 @@ impl Link {
                 Err(error) => return Err(login_failure(&settings, http, endpoint, &error).await),
             };
             let until = Some(Instant::now() + timeout);
-            let response = match client.ask_whole(StatusRequest {}, until).await {
+            let response = match client.call_with_metadata(StatusRequest {}, until).await {
                 Err(error) if error.is(api::Error::PermissionDenied) && !needs_status => {
-                    let list = client.ask_whole(MemberListRequest { linearizable: false }, until).await;
+                    let list = client.call_with_metadata(MemberListRequest { linearizable: false }, until).await;
                     list.map(|list| {
                         list.map(|list| StatusResponse { header: list.header, ..Default::default() })
                     })
@@ -90,19 +90,19 @@ impl Link {
                     has_quorum: true,
                     is_damaged: false,
                 }),
-                Err(Error::Late) => Err(Failure::new(ERROR, silence(endpoint))),
+                Err(Error::Late) => Err(Failure::new(ERROR, no_response_text(endpoint))),
                 Err(error) => Err(failure(error)),
             }
         };
-        // A client retries until its deadline. This finds a closed or wrong port at once.
-        let trouble = client::explain(&settings, endpoint).shared();
-        let unreachable = |trouble| Failure::new(BAD_CONNECTION, trouble);
+        // The client retries until its deadline. This concurrent probe detects a closed or wrong port at once.
+        let cause = client::explain(&settings, endpoint).shared();
+        let unreachable = |cause| Failure::new(BAD_CONNECTION, cause);
         tokio::select! {
-            greeted = pin!(greet) => match greeted {
+            opened = pin!(handshake) => match opened {
                 Ok(link) => Ok(link),
-                Err(failure) => Err(trouble.clone().await.map_or(failure, unreachable)),
+                Err(failure) => Err(cause.clone().await.map_or(failure, unreachable)),
             },
-            Some(trouble) = trouble.clone() => Err(unreachable(trouble)),
+            Some(cause) = cause.clone() => Err(unreachable(cause)),
         }
     }
 
@@ -115,82 +115,82 @@ impl Link {
     }
 
     /// The most serious reason not to trust the member's data.
-    pub(crate) fn doubt(&self) -> Option<Doubt> {
-        // A status lists the alarms as text. Unlike the list of alarms, it needs no quorum and no permission.
+    pub(crate) fn data_problem(&self) -> Option<DataProblem> {
+        // A status lists the alarms as text. Unlike the Alarm RPC, it needs no quorum and no permission.
         let has_alarm = |member: u64, kind: &str| {
             self.status.errors.iter().any(|error| error.trim() == format!("memberID:{member} alarm:{kind}"))
         };
         let id = self.header().member_id;
         if self.is_damaged || has_alarm(id, "CORRUPT") || has_alarm(id, "REPAIR_BLOCKED") {
-            Some(Doubt::Damaged)
+            Some(DataProblem::Damaged)
         } else if has_alarm(0, "CORRUPT")
             || self.status.errors.iter().any(|error| error.trim() == "alarm:CORRUPT")
         {
-            Some(Doubt::Disputed)
+            Some(DataProblem::Disputed)
         } else {
-            (!self.has_quorum).then_some(Doubt::NoQuorum)
+            (!self.has_quorum).then_some(DataProblem::NoQuorum)
         }
     }
 
     /// Sends a request, with the whole `--command-timeout`.
-    pub(crate) async fn ask<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
-        self.client.ask(request, Some(Instant::now() + self.timeout)).await
+    pub(crate) async fn send<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
+        self.client.call(request, Some(Instant::now() + self.timeout)).await
     }
 
-    /// As [`Link::ask`], with time for the member to read all its data beside clients.
-    pub(crate) async fn ask_to_read_all<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
+    /// As [`Link::send`], with extra time for a request that makes the member read its whole database while it serves clients.
+    pub(crate) async fn send_with_time_to_read<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
         const BYTES_PER_SECOND: u64 = 25_000_000;
         let reading = Duration::from_secs(self.status.db_size.unsigned_abs() / BYTES_PER_SECOND);
-        self.client.ask(request, Some(Instant::now() + self.timeout + reading)).await
+        self.client.call(request, Some(Instant::now() + self.timeout + reading)).await
     }
 
-    /// Waits until the member has applied everything that was committed before, and finds out what [`Link::doubt`] needs.
+    /// Waits until the member has applied everything that was committed before this call, and refreshes the state that [`Link::data_problem`] checks.
     pub(crate) async fn catch_up(&mut self) -> Result<(), Failure> {
         let confirming = async {
             match self.is_learner() {
                 // A learner refuses etcd's linearizable requests.
-                true => self.ask(empty_log()).await.map(drop),
-                false => self.ask(MemberListRequest { linearizable: true }).await.map(drop),
+                true => self.send(empty_log()).await.map(drop),
+                false => self.send(MemberListRequest { linearizable: true }).await.map(drop),
             }
         };
-        let (confirmed, overview) = tokio::join!(confirming, self.ask(OverviewRequest {}));
+        let (confirmed, overview) = tokio::join!(confirming, self.send(OverviewRequest {}));
         let is_confirmed = match confirmed {
             Err(error) if error.is(api::Error::PermissionDenied) => return Err(failure(error)),
             confirmed => confirmed.is_ok(),
         };
         self.is_damaged = overview.is_ok_and(|overview| overview.is_damaged);
         let has_status =
-            self.or_known(self.ask(StatusRequest {}).await).map(|status| self.status = status).is_ok();
+            self.or_last_status(self.send(StatusRequest {}).await).map(|status| self.status = status).is_ok();
         self.has_quorum = is_confirmed && has_status;
         Ok(())
     }
 
-    /// A new status, or the known one if this user gets none.
-    pub(super) fn or_known(&self, response: Result<StatusResponse, Error>) -> Result<StatusResponse, Error> {
+    /// Returns the status in `response`, or the last known status if this user may not read one.
+    pub(super) fn or_last_status(&self, response: Result<StatusResponse, Error>) -> Result<StatusResponse, Error> {
         match response {
             Err(error) if error.is(api::Error::PermissionDenied) => Ok(self.status.clone()),
             response => response,
         }
     }
 
-    /// How many of Cairn's own RPCs the member has: 0 for etcd, 1 for a release without `Log`, and 2 for all.
-    pub(super) async fn abilities(&self) -> u8 {
+    /// Ranks the member by how many of Cairn's own RPCs it supports: 0 for etcd, 1 for a release without `Log`, and 2 for all.
+    pub(super) async fn rpc_support(&self) -> u8 {
         if self.confirmation.is_some() {
             return 2;
         }
-        let (overview, log) = tokio::join!(self.ask(OverviewRequest {}), self.ask(empty_log()));
+        let (overview, log) = tokio::join!(self.send(OverviewRequest {}), self.send(empty_log()));
         [overview.err(), log.err()]
             .iter()
-            .map(|error| u8::from(!error.as_ref().is_some_and(is_unknown_call)))
+            .map(|error| u8::from(!error.as_ref().is_some_and(is_unknown_rpc)))
             .sum()
     }
 
     /// The member list. A replica lists itself, and then the members.
     pub(crate) async fn members(&self) -> Result<Vec<Member>, Error> {
         if !self.is_learner() {
-            return Ok(self.ask(MemberListRequest { linearizable: false }).await?.members);
+            return Ok(self.send(MemberListRequest { linearizable: false }).await?.members);
         }
-        // A learner refuses etcd's request for it.
+        // A learner refuses etcd's MemberList RPC, so Cairn's Members RPC is used.
         let member = |MemberReport { id, name, client_urls, is_learner, .. }| Member {
             id,
             name,
@@ -198,13 +198,13 @@ impl Link {
             is_learner,
             ..Member::default()
         };
-        Ok(self.ask(MembersRequest {}).await?.members.into_iter().map(member).collect())
+        Ok(self.send(MembersRequest {}).await?.members.into_iter().map(member).collect())
     }
 
-    /// The member's overview. That of an etcd member has what its status has, and no `cairn_version`.
+    /// Returns the member's overview. etcd lacks that RPC, so its overview is built from its status, and has no `cairn_version`.
     pub(crate) async fn overview(&self) -> Result<OverviewResponse, Error> {
-        match self.ask(OverviewRequest {}).await {
-            Err(error) if is_unknown_call(&error) => Ok(OverviewResponse {
+        match self.send(OverviewRequest {}).await {
+            Err(error) if is_unknown_rpc(&error) => Ok(OverviewResponse {
                 header: self.status.header,
                 etcd_version: self.status.version.clone(),
                 leader: self.status.leader,
@@ -241,7 +241,7 @@ pub(crate) fn learner_refusal(endpoint: &str, task: &str) -> String {
     format!("{endpoint} is a learner, which cannot {task}: add a voting member to --endpoints")
 }
 
-/// A request that lists nothing.
+/// A Log request that matches no revision. It probes for the RPC, and serves as a linearizable read on a learner.
 fn empty_log() -> LogRequest {
     LogRequest { from_revision: i64::MAX, ..LogRequest::default() }
 }
@@ -261,7 +261,7 @@ pub(crate) fn no_response(failures: Vec<Failure>) -> Failure {
     )
 }
 
-/// Runs all futures at once. After the first good result, the others get `grace` of the time that it took.
+/// Runs all futures concurrently. After the first good result, the others get `grace(elapsed)` more time. A future that is still pending then yields `None`.
 pub(crate) async fn gather<T>(
     futures: impl Iterator<Item = impl Future<Output = T>>,
     is_good: impl Fn(&T) -> bool,
@@ -285,24 +285,24 @@ pub(crate) async fn gather<T>(
     }
 }
 
-pub(crate) fn silence(endpoint: &str) -> String {
+pub(crate) fn no_response_text(endpoint: &str) -> String {
     format!("{endpoint} does not respond")
 }
 
-/// Whether the server does not have an RPC of Cairn's own.
-pub(crate) fn is_unknown_call(error: &Error) -> bool {
+/// Whether an error means that the server lacks one of Cairn's own RPCs.
+pub(crate) fn is_unknown_rpc(error: &Error) -> bool {
     let is_unknown = |text: &str| text.starts_with("unknown service") || text.starts_with("unknown method");
     matches!(error, Error::Refused(status) if is_unknown(status.message()))
 }
 
-/// The error of a request, with advice where there is some.
+/// Converts the error of a request into the command's failure, with advice where there is some.
 pub(crate) fn failure(error: Error) -> Failure {
     let message = match &error {
-        // etcd lacks the whole service.
+        // An older Cairn lacks only the method, whereas etcd lacks the whole service.
         Error::Refused(status) if status.message().starts_with("unknown method") => {
             "this server does not support the command: it runs an older release"
         }
-        _ if is_unknown_call(&error) => "this member does not support the command: it runs etcd",
+        _ if is_unknown_rpc(&error) => "this member does not support the command: it runs etcd",
         _ if error.is(api::Error::UserEmpty) => "authentication is on: log in, for example with --user root",
         _ if error.is(api::Error::PermissionDenied) => "permission denied: this command needs the role root",
         Error::Late => "there was no response within --command-timeout",

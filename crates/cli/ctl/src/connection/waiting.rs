@@ -7,11 +7,11 @@ use futures_util::future::{join_all, select_ok};
 use go_compat::show_duration;
 use tokio::time::sleep;
 
-use super::link::silence;
+use super::link::no_response_text;
 use super::lost_quorum;
-use super::survey::Surveyor;
+use super::scan::ClusterScanner;
 use crate::base::client::{Client, Error, Settings};
-use crate::base::command::{Call, is_borrowed};
+use crate::base::command::{Call, is_etcdctl_alias};
 use crate::base::failure::{BAD_CONNECTION, Failure};
 
 const LIMIT: Duration = Duration::from_secs(20);
@@ -19,9 +19,9 @@ const LIMIT: Duration = Duration::from_secs(20);
 const DIAGNOSIS: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(250);
 
-/// How long a command waits, once its settings are read. As `etcdctl`, or with a timeout of 0, it has no limit.
+/// How long a command waits for a member. Call this after the settings are read. Under the name `etcdctl`, or with a timeout of 0, there is no limit.
 pub(super) fn limit(call: &Call) -> Option<Duration> {
-    let limit = is_borrowed(call.command()).then(|| match call.flags.is_given("command-timeout") {
+    let limit = is_etcdctl_alias(call.command()).then(|| match call.flags.is_given("command-timeout") {
         true => call.timeout(),
         false => LIMIT.max(call.flags.duration("dial-timeout")),
     });
@@ -31,14 +31,14 @@ pub(super) fn limit(call: &Call) -> Option<Duration> {
 /// Waits until an endpoint responds, and meanwhile prints why none does. Fails after the [`limit`].
 pub(crate) async fn for_member(call: &Call, settings: &Settings) -> Result<(), Failure> {
     let Some(limit) = limit(call).filter(|_| !settings.endpoints.is_empty()) else { return Ok(()) };
-    let surveyor = Surveyor::new(call, settings.clone());
+    let scanner = ClusterScanner::new(call, settings.clone());
     let attempts =
-        settings.endpoints.iter().map(|endpoint| Box::pin(response(surveyor.settings.at(endpoint))));
+        settings.endpoints.iter().map(|endpoint| Box::pin(response(scanner.settings.at(endpoint))));
     let mut cause = None;
     let explaining = async {
         loop {
             sleep(DIAGNOSIS.min(limit / 2)).await;
-            let found = diagnose(&surveyor).await;
+            let found = diagnose(&scanner).await;
             if cause.as_ref() != Some(&found) {
                 eprintln!("Waiting for up to {}: {found}", show_duration(limit));
             }
@@ -50,13 +50,13 @@ pub(crate) async fn for_member(call: &Call, settings: &Settings) -> Result<(), F
         () = explaining => {}
         () = sleep(limit) => {}
     }
-    let cause = cause.unwrap_or_else(|| silence(&settings.endpoints.join(",")));
+    let cause = cause.unwrap_or_else(|| no_response_text(&settings.endpoints.join(",")));
     Err(Failure::new(BAD_CONNECTION, format!("context deadline exceeded: {cause}")))
 }
 
-/// A refusal counts too, such as that of a wrong password: the command reports it. Fails if no retry can help.
+/// Retries until the endpoint responds. A refusal, such as of a wrong password, counts as a response, because the command reports it later. Fails if no retry can help.
 async fn response(settings: Settings) -> Result<(), Error> {
-    let attempt = async || Client::connect(&settings).await?.ask(StatusRequest {}, None).await;
+    let attempt = async || Client::connect(&settings).await?.call(StatusRequest {}, None).await;
     loop {
         match attempt().await {
             Err(error) if error.is_unavailable() => sleep(RETRY).await,
@@ -67,15 +67,15 @@ async fn response(settings: Settings) -> Result<(), Error> {
 }
 
 /// Why the endpoints do not respond.
-pub(super) async fn diagnose(surveyor: &Surveyor) -> String {
-    let settings = &Settings { dial_timeout: DIAGNOSIS, ..surveyor.settings.clone() };
+pub(super) async fn diagnose(scanner: &ClusterScanner) -> String {
+    let settings = &Settings { dial_timeout: DIAGNOSIS, ..scanner.settings.clone() };
     let causes = settings.endpoints.iter().map(async |endpoint| {
-        if let Some(start) = surveyor.inquire(endpoint).await {
+        if let Some(start) = scanner.why_not_serving(endpoint).await {
             return start;
         }
-        let quorum = lost_quorum::report(settings, &surveyor.http, endpoint);
+        let quorum = lost_quorum::report(settings, &scanner.http, endpoint);
         let (connection, quorum) = tokio::join!(client::explain(settings, endpoint), quorum);
-        connection.or(quorum).unwrap_or_else(|| silence(endpoint))
+        connection.or(quorum).unwrap_or_else(|| no_response_text(endpoint))
     });
     join_all(causes).await.join("; ")
 }

@@ -1,4 +1,4 @@
-//! Gets the authors of writes from the replicas that a member cannot ask.
+//! Fetches the authors of writes from the replicas that the member in use cannot reach. An author is the user and the address of the client that wrote.
 //!
 //! Only the process that served a write knows its author. A read replica often has no peer URL that the members can reach, but
 //! a command can use its client URL.
@@ -6,45 +6,45 @@
 use api::UnaryRequest;
 use futures_util::future::join_all;
 
-use crate::base::sheet;
-use crate::connection::cluster::{Cluster, Reached};
+use crate::base::human;
+use crate::connection::cluster::{Cluster, ServerLink};
 use crate::connection::link::reason;
 
-/// The connections of one command to such replicas.
-pub(crate) struct Unasked<'a> {
+/// One command's connections to the replicas that the member cannot reach.
+pub(crate) struct ReplicaAuthors<'a> {
     cluster: &'a Cluster,
-    /// None until a response names a process as unreachable.
-    replicas: Option<Vec<Reached>>,
+    /// The connections are opened only once a response lists a replica as unreachable.
+    replicas: Option<Vec<ServerLink>>,
 }
 
-impl<'a> Unasked<'a> {
+impl<'a> ReplicaAuthors<'a> {
     pub(crate) fn new(cluster: &'a Cluster) -> Self {
-        Unasked { cluster, replicas: None }
+        ReplicaAuthors { cluster, replicas: None }
     }
 
-    /// Repeats a request at the replicas among the `unreachable` of its response, and removes those that respond from that list.
-    pub(crate) async fn ask<Q: UnaryRequest + Clone>(
+    /// Sends a request to the replicas in `unreachable`, the list in the member's response to the same request. Removes the replicas that respond from that list, and returns their responses.
+    pub(crate) async fn send<Q: UnaryRequest + Clone>(
         &mut self,
         unreachable: &mut Vec<String>,
         request: Q,
     ) -> Vec<Q::Response> {
-        // A member gives this reason for the replicas to which it knows no way.
-        let is_unasked = |entry: &String| entry.contains(": not asked");
-        if !unreachable.iter().any(is_unasked) {
+        // A member gives the reason "not asked" for a replica for which it has no peer URL.
+        let was_not_queried = |entry: &String| entry.contains(": not asked");
+        if !unreachable.iter().any(was_not_queried) {
             return Vec::new();
         }
         if self.replicas.is_none() {
-            let mut all = self.cluster.reach_everyone().await.unwrap_or_default();
+            let mut all = self.cluster.reach_members_and_replicas().await.unwrap_or_default();
             all.retain(|one| one.is_replica);
             self.replicas = Some(all);
         }
         let names =
-            |entry: &str, replica: &Reached| sheet::name(entry).starts_with(&format!("{}: ", replica.name));
+            |entry: &str, replica: &ServerLink| human::one_line(entry).starts_with(&format!("{}: ", replica.name));
         let connected = self.replicas.iter_mut().flatten().filter(|one| one.link.is_ok());
         let wanted =
             Vec::from_iter(connected.filter(|one| unreachable.iter().any(|entry| names(entry, one))));
         let links = wanted.iter().filter_map(|one| one.link.as_ref().ok());
-        let results = join_all(links.map(|link| link.ask(request.clone()))).await;
+        let results = join_all(links.map(|link| link.send(request.clone()))).await;
         let mut responses = Vec::new();
         for (replica, result) in wanted.into_iter().zip(results) {
             match result {

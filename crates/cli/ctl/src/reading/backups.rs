@@ -18,7 +18,7 @@ pub(crate) struct Location {
 }
 
 impl Location {
-    /// None if the command is to read the cluster's history.
+    /// Reads the location from the flags and the environment. Returns `None` if the command is to read the cluster's history instead of backups.
     pub(crate) fn of(call: &Call) -> Result<Option<Location>, Failure> {
         let flags = &call.flags;
         if !flags.is_set("from-backup") && !flags.is_given("backup-url") {
@@ -55,24 +55,24 @@ impl Location {
         self.cluster.is_some() || self.timeline.is_some()
     }
 
-    /// The same place, with this cluster and timeline named.
+    /// The same location, with this cluster and timeline selected.
     pub(crate) fn with(self, cluster: Option<u64>, timeline: Option<Id>) -> Location {
         Location { cluster, timeline, ..self }
     }
 
-    /// The backups of all clusters at the URL. What the operator may not expect is printed.
+    /// Opens the backups of all clusters at the URL, and prints any warnings about that location.
     pub(crate) fn open(&self) -> Result<Store, Error> {
         let (root, keys) = (Objects::open(&self.url, &tls::Client::default())?, Keys::read(&self.key_file)?);
         root.warnings().iter().for_each(|warning| eprintln!("{warning}"));
         Ok(Store { root, keys, cluster: None, report: |text| eprintln!("{text}") })
     }
 
-    /// Printed text ends up in logs, so it omits a URL with a password.
+    /// The URL, unless it contains a password. Printed text ends up in logs.
     fn public_url(&self) -> Option<&str> {
         Some(self.url.as_str()).filter(|url| !api::secrets::is_secret("backup-url", url))
     }
 
-    /// Such as `the backups of cluster 6d0b at s3://bucket/path`.
+    /// Names the backups in a message, such as `the backups of cluster 6d0b at s3://bucket/path`.
     pub(crate) fn title(&self, cluster: u64) -> String {
         let place = self.public_url().map(|url| format!(" at {url}"));
         format!("the backups of cluster {cluster:x}{}", place.unwrap_or_default())
@@ -90,7 +90,7 @@ impl Location {
     }
 }
 
-/// Warns if a key was given, and a route begins with a file that anybody can have written.
+/// Warns if an encryption key was given, but the full backup of a `route` (the files to replay) is not encrypted. Any client with access to the bucket can have written such a file.
 pub(crate) fn check_encrypted(history: &backup::History, route: &backup::Route) {
     if history.is_unencrypted(route) {
         eprintln!(

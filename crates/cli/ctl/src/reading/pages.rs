@@ -6,25 +6,25 @@ use api::etcdserverpb::{RangeRequest, RangeResponse};
 use api::key_range::prefix_end;
 use bytes::Bytes;
 
-use super::moment;
+use super::point_in_time;
 use crate::base::client::Error;
 use crate::base::failure::Failure;
-use crate::base::sheet;
+use crate::base::human;
 use crate::connection::cluster::Cluster;
 use crate::connection::differences;
 
-/// The keys in the first page. Later ones double, up to [`MOST_KEYS`] or about [`PAGE_BYTES`].
+/// The number of keys in the first page. Later pages double, up to [`MAX_KEYS`] keys or about [`PAGE_BYTES`] bytes.
 const FIRST_KEYS: i64 = 16;
-/// etcd counts all remaining keys for each page, so pages must be long.
-const MOST_KEYS: i64 = 10_000;
+/// The most keys in a page. etcd counts all remaining keys for each page, so pages must be long.
+const MAX_KEYS: i64 = 10_000;
 const PAGE_BYTES: i64 = 2 << 20;
 
-/// The bytes of the page after one that took so long: on a slow link, what arrives in half of the timeout.
+/// The size in bytes of the next page, after a page of `bytes` that needed the time `took`. On a slow link, this is what arrives in half of the timeout.
 fn next_bytes(bytes: usize, took: Duration, timeout: Duration) -> i64 {
     ((bytes as f64 * timeout.div_duration_f64(2 * took)) as i64).clamp(PAGE_BYTES / 8, PAGE_BYTES)
 }
 
-/// Whether a response is above `--max-recv-bytes`. Only tonic's text tells.
+/// Whether an error means that the response exceeded `--max-recv-bytes`. tonic reports that only in the error's text.
 pub(crate) fn is_too_long(error: &Error) -> bool {
     matches!(error, Error::Refused(status) if status.message().contains("decoded message length too large"))
 }
@@ -48,19 +48,19 @@ impl<'a> Pages<'a> {
         Pages { cluster, prefix: prefix.clone(), request, has_more: true, is_growing: true }
     }
 
-    /// The next page. The first one may be empty.
+    /// Reads the next page, or returns `None` after the last one. The first page may be empty.
     pub(crate) async fn read(&mut self) -> Result<Option<RangeResponse>, Error> {
         if !self.has_more {
             return Ok(None);
         }
         let began = Instant::now();
         let page = loop {
-            match self.cluster.ask(self.request.clone()).await {
-                // Large values follow small ones.
+            match self.cluster.send(self.request.clone()).await {
+                // The page grew on small values, and now has large ones, so it is requested again with fewer keys.
                 Err(error) if is_too_long(&error) && self.request.limit > 1 => {
                     self.request.limit = (self.request.limit / 16).max(1);
                 }
-                // The same on a slow link. The time of the next page shows how many fit.
+                // On a slow link, large values cause a timeout instead. The duration of a page with one key then shows how many fit.
                 Err(Error::Late) if self.request.limit > 1 => self.request.limit = 1,
                 response => break response?,
             }
@@ -71,7 +71,7 @@ impl<'a> Pages<'a> {
             let fitting = next_bytes(bytes, began.elapsed(), self.cluster.timeout) * page.kvs.len() as i64
                 / bytes.max(1) as i64;
             let doubled = 2 * self.request.limit;
-            self.request.limit = fitting.min(doubled).clamp(1, MOST_KEYS);
+            self.request.limit = fitting.min(doubled).clamp(1, MAX_KEYS);
             self.is_growing = self.request.limit == doubled;
             self.request.key = [&last.key[..], b"\0"].concat().into();
         }
@@ -89,7 +89,7 @@ impl<'a> Pages<'a> {
         (self.request.key, self.request.limit, self.has_more) = (key, FIRST_KEYS, true);
     }
 
-    /// Keeps the next page in proportion to the `used` keys of the last one.
+    /// Limits the next page to a multiple of `used`, the number of keys in the last page that the caller needed.
     pub(crate) fn limit_to(&mut self, used: usize) {
         self.request.limit = self.request.limit.min(FIRST_KEYS * used as i64);
     }
@@ -104,9 +104,9 @@ impl<'a> Pages<'a> {
     /// Explains an error of [`Pages::read`].
     pub(crate) async fn failure(&self, error: Error) -> Failure {
         if !error.is(api::Error::PermissionDenied) {
-            return moment::out_of_range(self.cluster, error).await;
+            return point_in_time::out_of_range(self.cluster, error).await;
         }
-        let why = format!("this user may not read all keys that begin with {}", sheet::key(&self.prefix));
+        let why = format!("this user may not read all keys that begin with {}", human::key(&self.prefix));
         Failure::from(format!("permission denied: {why}; give a prefix that the user's roles may read"))
     }
 }

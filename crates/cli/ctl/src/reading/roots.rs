@@ -7,30 +7,30 @@ use kubernetes::Container;
 
 use crate::base::failure::Failure;
 use crate::connection::cluster::Cluster;
-use crate::connection::link::{failure, is_unknown_call};
+use crate::connection::link::{failure, is_unknown_rpc};
 
-/// The most slashes in a root that is looked for.
+/// The most slashes that a root can have and still be found.
 const MAX_DEPTH: usize = 8;
 
-/// Whether an API server has written a value.
+/// Whether a value is a Kubernetes object, encrypted or not.
 pub(crate) fn is_object(value: &[u8]) -> bool {
     kubernetes::is_encrypted(value) || kubernetes::metadata(value).is_some()
 }
 
-/// Where the versions of keys are: in a cluster, or in what was read from its backups.
+/// A source of the versions of keys: a cluster, or what was read from its backups.
 pub(crate) trait Versions {
-    /// The newest version of a key before a revision, or of all for 0.
+    /// Returns the newest version of a key before the revision `before`, or the newest of all versions if `before` is 0.
     async fn newest(&self, key: &[u8], before: i64) -> Result<Option<Version>, Failure>;
 }
 
 impl Versions for Cluster {
-    /// None also where histories cannot be read: on etcd, and without the role root. An undo from a backup works there.
+    /// Also returns `None` if the history cannot be read, as on etcd or without the role root. An undo from a backup must still work in those cases.
     async fn newest(&self, key: &[u8], before: i64) -> Result<Option<Version>, Failure> {
         let request =
             HistoryRequest { key: Bytes::copy_from_slice(key), with_values: true, limit: 1, before };
-        match self.ask(request).await {
+        match self.send(request).await {
             Ok(mut page) => Ok(page.versions.pop()),
-            Err(error) if is_unknown_call(&error) || error.is(api::Error::PermissionDenied) => Ok(None),
+            Err(error) if is_unknown_rpc(&error) || error.is(api::Error::PermissionDenied) => Ok(None),
             Err(error) => Err(failure(error)),
         }
     }
@@ -48,7 +48,7 @@ impl Versions for mvcc::Store {
     }
 }
 
-/// Whether a folder has the Namespace `default`, which every API server creates and none deletes.
+/// Whether a folder is a root. A root has the Namespace `default`, which every API server creates and none deletes.
 pub(crate) async fn is_root(versions: &impl Versions, folder: &[u8]) -> Result<bool, Failure> {
     let found = versions.newest(&Container::namespace(folder, "default").key(), 0).await?;
     Ok(found.is_some_and(|version| is_object(&version.value)))

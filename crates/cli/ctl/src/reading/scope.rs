@@ -12,7 +12,7 @@ use super::roots::{self, Versions};
 use super::usage;
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
-use crate::base::{sheet, shell};
+use crate::base::{human, shell};
 use crate::connection::cluster::Cluster;
 use crate::connection::differences;
 use crate::connection::link::failure;
@@ -70,7 +70,7 @@ impl Scope {
         Ok(())
     }
 
-    /// As [`Scope::resolve`], in any state. Returns what to tell the user.
+    /// As [`Scope::resolve`], for any source of tenants and versions, such as a backup. Returns a note for the user if the prefix was changed.
     pub(crate) async fn locate(
         &mut self,
         call: &Call,
@@ -84,22 +84,22 @@ impl Scope {
         }
         let folder = [self.prefix.strip_suffix(b"/").unwrap_or(&self.prefix), b"/"].concat();
         let root = self.root_above(versions, &folder).await?;
-        // `--etcd-prefix=/cp1` means /cp1/, and not /cp10/ too. A printed command keeps its keys.
+        // A root or a tenant's prefix gets its trailing slash: `--etcd-prefix=/cp1` means /cp1/, and not /cp10/ too. A printed command, which has `--plan`, keeps its prefix as it is.
         let is_whole = root == Some(&folder[..]) || tenants.iter().any(|one| one.prefix == folder);
         let is_literal = self.is_exact || self.prefix.is_empty() || call.flags.is_given("plan");
         if is_whole && !is_literal && self.prefix != folder {
             note = Some(format!(
                 "Using the prefix {}, with a trailing slash, because that is the prefix of a tenant or a \
                  Kubernetes API server.",
-                sheet::key(&folder)
+                human::key(&folder)
             ));
             self.prefix = folder.clone().into();
         }
         if tenant.is_some_and(|tenant| !self.prefix.starts_with(&tenant.prefix)) {
-            let prefix = sheet::key(&self.prefix);
+            let prefix = human::key(&self.prefix);
             return Err(Failure::args(format!(
                 "the prefix {prefix} is outside of tenant {}; `cairn tenant list` shows the tenant's prefix",
-                sheet::name(name)
+                human::one_line(name)
             )));
         }
         let is_default =
@@ -112,7 +112,7 @@ impl Scope {
         Ok(note)
     }
 
-    /// The longest root at or above a folder. The folder itself is one if the selected container is or was stored in it.
+    /// Finds the longest root at or above a folder. The folder itself counts as a root if the selected container is or was stored in it.
     async fn root_above<'f>(
         &self,
         versions: &impl Versions,
@@ -132,7 +132,7 @@ impl Scope {
         Ok(None)
     }
 
-    /// Finds the roots of the objects that no known root explains.
+    /// Adds to `other_roots` the roots of the objects among `pairs` that lie under no known root.
     pub(crate) async fn find_roots(
         &mut self,
         cluster: &Cluster,
@@ -140,7 +140,7 @@ impl Scope {
     ) -> Result<(), Failure> {
         let mut tried = BTreeSet::new();
         for pair in pairs {
-            // No name has a slash.
+            // An object's name has no slash, so a slash in it shows that the key was parsed with the wrong root.
             let is_explained = self.path(pair).is_some_and(|path| !path.name.contains('/'));
             let mut folders = roots::candidates(&pair.key);
             folders.retain(|folder| !tried.contains(folder));
@@ -161,7 +161,7 @@ impl Scope {
         self.selection.is_of_objects() || !self.definition.is_empty()
     }
 
-    /// What `--namespace` or `--crd` names.
+    /// The container that `--namespace` or `--crd` names.
     pub(crate) fn container(&self) -> Option<Container> {
         match (self.selection.namespace.as_str(), self.definition.as_str()) {
             ("", "") => None,
@@ -170,8 +170,7 @@ impl Scope {
         }
     }
 
-    /// Warns of a namespace or a kind that no stored object has, since a misspelled one would look as if nothing had changed. It is
-    /// no error, because a backup may have such objects.
+    /// Warns if no stored object has the selected namespace or kind, since a misspelled name would look as if nothing had changed. This is not an error, because a backup may have such objects.
     pub(crate) async fn check_names(&self, cluster: &Cluster) {
         let Selection { root, namespace, kinds, .. } = &self.selection;
         if !self.selection.is_of_objects() {
@@ -183,22 +182,22 @@ impl Scope {
             folders_only: true,
             ..UsageRequest::default()
         };
-        let ask = async |from| cluster.ask(UsageRequest { from, ..request.clone() }).await;
-        // The user may be allowed to read only the prefix.
-        let Ok(folders) = usage::pages(ask, |_| false).await else { return };
+        let fetch_page = async |from| cluster.send(UsageRequest { from, ..request.clone() }).await;
+        // An error is ignored, because the user may be allowed to read only the prefix.
+        let Ok(folders) = usage::pages(fetch_page, |_| false).await else { return };
         let all = Selection { root: root.clone(), ..Selection::default() };
         let is_unknown = |one: Selection| !folders.parts.iter().any(|folder| one.contains(&folder.name));
         if is_unknown(Selection { namespace: namespace.clone(), ..all.clone() }) && !namespace.is_empty() {
-            eprintln!("No stored object is in the namespace {}.", sheet::name(namespace));
+            eprintln!("No stored object is in the namespace {}.", human::one_line(namespace));
             eprintln!(
                 "If the API server's --etcd-prefix is not {}, give it as the argument, or use --tenant.",
-                sheet::key(root)
+                human::key(root)
             );
         }
         for kind in
             kinds.iter().filter(|kind| is_unknown(Selection { kinds: vec![(*kind).clone()], ..all.clone() }))
         {
-            let (kind, root) = (sheet::name(kind), shell::word(root));
+            let (kind, root) = (human::one_line(kind), shell::word(root));
             eprintln!("No stored object has the kind {kind}; `cairn du {root}` lists the kinds that exist.");
         }
     }
@@ -219,7 +218,7 @@ impl Scope {
         differences::key(difference).is_some_and(|key| self.contains(key))
     }
 
-    /// The parts of a key, if it is that of a Kubernetes object.
+    /// Parses the key of a Kubernetes object into its parts. Returns `None` for any other key.
     pub(crate) fn path<'k>(&self, pair: &'k KeyValue) -> Option<Path<'k>> {
         let roots = self.other_roots.iter().chain([&self.selection.root]);
         let root = roots.filter(|root| pair.key.starts_with(root)).max_by_key(|root| root.len());
@@ -231,7 +230,7 @@ impl Scope {
         Container::at(&pair.key).filter(|one| self.path(pair).is_some_and(|path| path.root == one.root))
     }
 
-    /// Whether a selected key is a Lease or an Event that neither `--kind` nor the prefix names.
+    /// Whether an undo leaves a selected key alone, because it is a Kubernetes Lease or Event that neither `--kind` nor the prefix names.
     pub(crate) fn spares(&self, difference: &Difference) -> bool {
         let mut paths = difference.before.iter().chain(&difference.after).filter_map(|pair| self.path(pair));
         self.selection.kinds.is_empty()
@@ -255,7 +254,7 @@ impl Scope {
 fn named<'t>(tenants: &'t [Tenant], name: &str) -> Result<Option<&'t Tenant>, Failure> {
     let tenant = tenants.iter().find(|tenant| tenant.name == name);
     if tenant.is_none() && !name.is_empty() {
-        let message = format!("there is no tenant {}; `cairn tenant list` shows all", sheet::name(name));
+        let message = format!("there is no tenant {}; `cairn tenant list` shows all", human::one_line(name));
         return Err(Failure::new(ERROR, message));
     }
     Ok(tenant)

@@ -7,14 +7,14 @@ use crate::base::client::Error;
 use crate::base::failure::Failure;
 use crate::connection::link::failure;
 
-/// Joins the pages of a response. `is_enough` sees the parts after each page, and may drop some.
+/// Requests all pages of a usage listing, and joins them. `is_enough` is called with all parts after each page. It may drop some, and stops the listing by returning true.
 pub(crate) async fn pages(
-    ask: impl AsyncFn(Bytes) -> Result<UsageResponse, Error>,
+    fetch_page: impl AsyncFn(Bytes) -> Result<UsageResponse, Error>,
     is_enough: impl Fn(&mut Vec<Usage>) -> bool,
 ) -> Result<UsageResponse, Failure> {
     let (mut all, mut from) = (UsageResponse::default(), Bytes::new());
     loop {
-        let page = ask(from).await.map_err(failure)?;
+        let page = fetch_page(from).await.map_err(failure)?;
         all.header = all.header.or(page.header);
         all.total = all.total.or(page.total);
         all.parts.extend(page.parts);

@@ -5,35 +5,35 @@ use std::io::{self, IsTerminal as _};
 
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
-use crate::base::{output, sheet};
+use crate::base::{human, output};
 use crate::connection::cluster::Cluster;
 use crate::connection::link::failure;
 
 /// Changes that are not written yet.
 pub(crate) trait Plan {
     fn has_writes(&self) -> bool;
-    /// The failure for the keys that are asked for and skipped, if there are any.
+    /// The failure to report if the plan skips keys that the user has selected.
     fn shortfall(&self) -> Option<Failure>;
     /// Prints the changes.
     fn show(&self) -> Result<(), Failure>;
     /// Refuses a plan that would stop halfway.
     async fn check(&self) -> Result<(), Failure>;
-    /// The command that writes it without asking.
+    /// The command line that writes the plan without a prompt.
     fn command(&self) -> String;
 }
 
-/// Whether a plan is to be written.
+/// How the user has consented to a plan.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Consent {
-    /// By `--yes`. The plan was not shown.
+    /// The user gave `--yes`. The plan was not shown.
     InAdvance,
-    /// By an answer to the plan.
+    /// The user saw the plan, and confirmed it at the prompt.
     Answered,
     /// The plan was only shown, because of `--dry-run` or because there is nothing to change.
     NotNeeded,
 }
 
-/// Checks the flags that all these commands have.
+/// Checks the flags that all commands with a plan have.
 pub(crate) fn check_flags(call: &Call) -> Result<(), Failure> {
     if call.flags.uint("max-txn-ops") < 2 {
         return Err(Failure::args(
@@ -46,19 +46,19 @@ pub(crate) fn check_flags(call: &Call) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Names the cluster that is about to be changed. Fails unless its data is current.
+/// Prints which cluster is about to be changed. Fails unless the member's data is current.
 pub(crate) async fn announce(cluster: &Cluster) -> Result<(), Failure> {
     cluster.require_current()?;
     cluster.remember_revision(cluster.revision).await;
     let members = cluster.link().members().await.map_err(failure)?;
     let names: BTreeSet<String> = members.into_iter().map(|member| member.name).collect();
-    let names = sheet::name(&Vec::from_iter(names).join(", "));
+    let names = human::one_line(&Vec::from_iter(names).join(", "));
     eprintln!("Cluster {:x} ({names}) at {}", cluster.id, cluster.link().endpoint);
     Ok(())
 }
 
-/// Prints text for people. It goes to standard error if standard output is for JSON.
-pub(crate) fn say(is_json: bool, text: &str) -> Result<(), Failure> {
+/// Prints human-readable text. It goes to standard error if standard output is reserved for JSON.
+pub(crate) fn print_text(is_json: bool, text: &str) -> Result<(), Failure> {
     if is_json {
         eprint!("{text}");
         return Ok(());
@@ -66,7 +66,7 @@ pub(crate) fn say(is_json: bool, text: &str) -> Result<(), Failure> {
     output::text(text)
 }
 
-/// Shows the plan and asks, as far as the flags and the terminal call for it. Fails if changes are asked for and will not be written.
+/// Shows the plan and prompts for consent, depending on the flags and the terminal. Fails if the plan has changes that will not be written, except in a dry run.
 pub(crate) async fn obtain(
     call: &Call,
     cluster: &Cluster,
@@ -77,12 +77,12 @@ pub(crate) async fn obtain(
         plan.check().await?;
         return Ok(Consent::InAdvance);
     }
-    let can_ask = !is_json && io::stdin().is_terminal() && tty::stdout().is_terminal();
-    if !can_ask || !plan.has_writes() || call.flags.is_set("dry-run") {
+    let can_prompt = !is_json && io::stdin().is_terminal() && tty::stdout().is_terminal();
+    if !can_prompt || !plan.has_writes() || call.flags.is_set("dry-run") {
         plan.show()?;
         plan.check().await?;
         if plan.has_writes() {
-            say(is_json, &format!("To write it: {}\n", plan.command()))?;
+            print_text(is_json, &format!("To write it: {}\n", plan.command()))?;
         }
         if call.flags.is_set("dry-run") {
             return Ok(Consent::NotNeeded);
@@ -102,7 +102,7 @@ pub(crate) async fn obtain(
         output::text(&format!("To write it: {}\nNothing was written.\n", plan.command()))?;
         return Err(Failure::reported(ERROR));
     }
-    // The answer can take any time.
+    // The prompt may have been open for a long time, so the cluster and the plan are checked again.
     cluster.verify().await.map_err(|failure| Failure {
         message: failure.message.map(|why| format!("nothing was written: {why}")),
         ..failure

@@ -1,4 +1,4 @@
-//! What `undo` does to each key. Nothing here sends a request.
+//! Decides what `undo` does to each key. `import` uses the same steps and actions. Nothing here sends a request.
 
 use std::collections::BTreeSet;
 
@@ -17,23 +17,23 @@ pub(crate) enum Action {
     PutBack,
     Change,
     Delete,
-    /// It belongs to a lock or an election. Deleting it would let in a second holder, and putting it back would block the lock.
+    /// Skipped: the key belongs to a lock or an election. Deleting it would let in a second holder, and putting it back would block the lock.
     Lock,
-    /// It is a Lease or an Event of Kubernetes. Their writers keep them current, and an old Lease can give an election two leaders.
+    /// Skipped: the key is a Kubernetes Lease or Event. Their writers keep them current, and an old Lease can give an election two leaders.
     Spared,
-    /// It is a Kubernetes object that was already being deleted, and no earlier version is left.
+    /// Skipped: the wanted version is a Kubernetes object that was already being deleted, and no earlier version is left.
     Terminating,
-    /// The key holds an encrypted Kubernetes object that has changed, by an ordinary update or by a mark for deletion.
+    /// Skipped: the key holds an encrypted Kubernetes object that has changed, either by an ordinary update or by a mark for deletion.
     MaybeMarked,
-    /// It has a live lease, or would get one. Some clients build locks and elections from such keys, under any name.
+    /// Skipped: the key has a live lease, or would get one. Some clients build locks and elections from such keys, under any name.
     Leased,
-    /// Its lease is gone, so it would never expire.
+    /// Skipped: the key's lease is gone, so the restored key would never expire.
     Expired,
-    /// It was written after the revision that was seen.
+    /// Skipped: the key was written after revision `seen`.
     WrittenLater,
-    /// It was written after that revision, and is already as wanted: an interrupted run has probably done it.
+    /// The key was written after revision `seen`, and already has the wanted state, probably from an interrupted run.
     AlreadyDone,
-    /// The transaction that compares and writes it is larger than the members accept.
+    /// Skipped: the transaction that compares and writes the key is larger than the members accept.
     TooLarge,
 }
 
@@ -43,25 +43,25 @@ impl Action {
     }
 }
 
-/// A key that differs from what it was.
+/// The planned action for one key that differs from its wanted state.
 pub(crate) struct Step {
     pub(crate) key: Bytes,
     pub(crate) action: Action,
-    /// What it was; none if it did not exist.
+    /// The version to restore; `None` if the key did not exist, and is to be deleted.
     pub(crate) wanted: Option<KeyValue>,
-    /// Its `mod_revision` at the revision that was seen; 0 if it did not exist then.
+    /// The key's `mod_revision` when the plan was made; 0 if it did not exist then.
     pub(crate) seen: i64,
-    /// The bytes that writing it adds to the size of its tenants.
+    /// The bytes that the write adds to the size of the key's tenants.
     pub(crate) growth: i64,
-    /// The bytes of the version that it replaces, which watchers may ask for.
+    /// The size of the version that the write replaces, which watchers may request as `prev_kv`.
     pub(crate) replaced: u32,
-    /// Whether it is written without the lease that it has or had.
+    /// Whether the key is written without the lease that it has or had.
     pub(crate) loses_lease: bool,
-    /// Whether it was deleted after the wanted version, even if it has been created again.
+    /// Whether the key was deleted after the wanted version, even if it has been created again.
     pub(crate) revives: bool,
     /// The revision of the value in `wanted`, if that is from before the object's deletion began.
     pub(crate) earlier: Option<i64>,
-    /// Lower stages are written first, and no request has steps of two stages.
+    /// The step's place in the order of writing. Lower stages are written first, and no request has steps of two stages.
     pub(crate) stage: usize,
 }
 
@@ -89,13 +89,13 @@ impl Step {
         }
     }
 
-    /// Gives up the write, because the key has become `found` since the revision that was seen.
-    pub(crate) fn overtaken_by(&mut self, found: Option<&KeyValue>) {
+    /// Cancels the write, because the key has changed to `found` since the plan was made.
+    pub(crate) fn mark_written_later(&mut self, found: Option<&KeyValue>) {
         self.action = if self.is_reached_by(found) { Action::AlreadyDone } else { Action::WrittenLater };
     }
 }
 
-/// What decides the action for a key.
+/// The flags and the leases that decide the action for a key.
 #[derive(Default)]
 pub(crate) struct Rules {
     /// The leases that exist.
@@ -104,14 +104,12 @@ pub(crate) struct Rules {
     pub(crate) include_leased: bool,
     /// The keys of `--overwrite`.
     pub(crate) named: BTreeSet<Bytes>,
-    /// Whether `--exact` names the only key. That unprotects a `NAME/LEASE` key, for which no command is ever printed, but no other
-    /// key with a lease: `log` prints `--exact` for each of those.
+    /// Whether `--exact` names the only key. That allows writing a lock's key, of the form `NAME/LEASE`, for which no undo command is ever printed. Any other key with a lease stays protected, because `log` prints `--exact` for such keys without the user having chosen it.
     pub(crate) is_exact: bool,
 }
 
 impl Rules {
-    /// The step from `before`, which was seen, to `after`, which is wanted. None if only their revisions differ, and for a compaction
-    /// counter: an API server panics if that vanishes.
+    /// Plans the step from `before`, the version at revision `seen`, to `after`, the wanted version. Returns `None` if only their revisions differ. Also returns `None` for Kubernetes' compaction counter, because an API server panics if that key vanishes.
     pub(crate) fn step(&self, difference: Difference) -> Option<Step> {
         let Difference { before: now, after: mut wanted } = difference;
         let key =
@@ -160,7 +158,7 @@ impl Rules {
     }
 }
 
-/// The step of a key. `steps` are sorted by key.
+/// The index of the step for the key of `difference`. `steps` must be sorted by key.
 pub(crate) fn position(steps: &[Step], difference: &Difference) -> Option<usize> {
     let key = differences::key(difference)?;
     steps.binary_search_by(|step| step.key.cmp(key)).ok()
@@ -217,7 +215,7 @@ mod tests {
 
     /// Any key with a live lease can be a lock that is taken by a put if the key is absent.
     #[test]
-    fn a_key_that_has_or_would_get_a_live_lease_is_only_written_on_request() {
+    fn keys_with_live_leases_are_written_only_with_a_flag() {
         let states = |value| [None, Some((value, 0)), Some((value, 7)), Some((value, 8)), Some((value, 9))];
         let is_live = |state: Option<(&str, i64)>| matches!(state, Some((_, 7 | 9)));
         for (now, was) in states("new").into_iter().flat_map(|now| states("old").map(|was| (now, was))) {
@@ -233,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn no_flag_but_its_name_writes_the_key_of_a_lock() {
+    fn a_lock_key_is_written_only_if_it_is_named() {
         for (key, lease) in [("lock/7", 7), ("lock/8", 8)] {
             let (old, new) = (Some(("old", lease)), Some(("new", lease)));
             for (now, was) in [(new, None), (None, old), (new, old)] {

@@ -5,7 +5,7 @@ use api::cairnpb::Tenant;
 use super::plan::{Action, Step};
 use crate::base::client::Error;
 use crate::base::failure::{ERROR, Failure};
-use crate::base::sheet;
+use crate::base::human;
 use crate::connection::cluster::Cluster;
 use crate::connection::link::failure;
 
@@ -17,8 +17,7 @@ fn advice(Tenant { name, .. }: &Tenant) -> String {
     format!("raise the quota with `cairn tenant set {name} --quota SIZE`")
 }
 
-/// Moves the steps that free space to the first stage, in tenants that have no room for the others. A member does not subtract
-/// what the same request frees.
+/// For each tenant whose quota has no room for the growing steps, moves the steps that free space to the first stage. They need an earlier request, because a member does not subtract what the same request frees.
 pub(crate) fn make_room(tenants: &[Tenant], steps: &mut [Step]) {
     for tenant in tenants {
         if tenant.bytes + writes(tenant, steps).map(|step| step.growth.max(0)).sum::<i64>() > tenant.quota {
@@ -35,7 +34,7 @@ pub(crate) fn check(tenants: &[Tenant], steps: &[Step]) -> Result<(), Failure> {
     for tenant in tenants {
         let size = tenant.bytes + writes(tenant, steps).map(|step| step.growth).sum::<i64>();
         if size > tenant.quota && writes(tenant, steps).any(|step| step.action == Action::PutBack) {
-            let (name, size, quota) = (&tenant.name, sheet::size(size), sheet::size(tenant.quota));
+            let (name, size, quota) = (&tenant.name, human::size(size), human::size(tenant.quota));
             let why = format!("tenant {name} would grow to {size}, above its quota of {quota}");
             return Err(Failure::new(ERROR, format!("nothing was done: {why}; {}", advice(tenant))));
         }
@@ -43,7 +42,7 @@ pub(crate) fn check(tenants: &[Tenant], steps: &[Step]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// As [`failure`], for the request with these steps. The refusal of a tenant's quota has the same text as that of the cluster's.
+/// As [`failure`], for the request that wrote `steps`. A tenant's quota and the cluster's quota cause the same error text, so this finds out which quota was exceeded.
 pub(crate) async fn explain(cluster: &Cluster, steps: &[Step], error: Error) -> Failure {
     if error.is(api::Error::NoSpace)
         && let Ok(overview) = cluster.link().overview().await
@@ -52,7 +51,7 @@ pub(crate) async fn explain(cluster: &Cluster, steps: &[Step], error: Error) -> 
         let refusing =
             overview.tenants.iter().filter(|one| one.refusals > 0 && writes(one, steps).next().is_some());
         if let Some(tenant) = refusing.min_by_key(|tenant| tenant.quota - tenant.bytes) {
-            let (name, quota) = (&tenant.name, sheet::size(tenant.quota));
+            let (name, quota) = (&tenant.name, human::size(tenant.quota));
             return Failure::new(
                 ERROR,
                 format!("tenant {name} would exceed its quota of {quota}; {}", advice(tenant)),

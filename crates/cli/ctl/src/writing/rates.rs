@@ -1,19 +1,18 @@
-//! Shares the write rate of a tenant with its own clients.
+//! Paces the writes of `import`, so that a tenant's own clients keep a share of its write rate.
 //!
-//! Once the rate is used up, all of the tenant's writes wait until the last request is paid off, and fail after two seconds. So
-//! a request takes only a [`TURN`] of the rate. After one that had to wait, the next one comes late, and the others go first.
+//! Once a tenant has used up its rate, the members delay all its writes until the rate has covered the last request, and fail them after two seconds. So each request has only the bytes that the rate allows in one [`TURN`]. After a request that was delayed, the command pauses, so that the other clients go first.
 
 use std::time::Duration;
 
 use api::cairnpb::Tenant;
 
-/// A client may have to wait for two of these.
+/// How much of a tenant's write rate one request may use, as a time. Another client may have to wait for two turns.
 const TURN: Duration = Duration::from_millis(750);
 
 /// A member retries each waiting write within this time.
 const MARGIN: Duration = Duration::from_millis(100);
 
-/// The members accept a burst of so much of a rate.
+/// The members accept a burst of as many bytes as the rate allows in this time.
 const BURST: Duration = Duration::from_secs(10);
 
 /// The bytes of a request while nothing is known about the rate.
@@ -40,15 +39,14 @@ impl Rates {
     pub(super) fn limit(&self, key: &[u8]) -> Option<usize> {
         let turn = |rate: f64| (rate * TURN.as_secs_f64()) as usize;
         if self.is_hidden {
-            // A lower rate would not have admitted what was written so far.
+            // The user may not read the rate, so a lower bound is used: a lower rate would not have admitted what was written so far.
             return Some(turn(self.written as f64 / (BURST + self.elapsed).as_secs_f64()).max(FIRST_BYTES));
         }
         let owners = self.tenants.iter().filter(|tenant| key.starts_with(&tenant.prefix));
         owners.map(|tenant| turn(tenant.write_rate as f64)).min()
     }
 
-    /// The pause before a value that exceeds a turn of a known rate, so that it fits into the burst beside the others' writes.
-    /// Only the bytes beyond the first burst count.
+    /// The pause before writing a value that is larger than one turn of a known rate. The pause lets the value fit into the burst beside the other clients' writes. Only the bytes beyond the first burst count.
     pub(super) fn pause_before(&self, key: &[u8], bytes: usize) -> Duration {
         let limit = self.limit(key).filter(|limit| bytes > *limit && self.written > 0 && !self.is_hidden);
         limit.map_or(Duration::ZERO, |limit| {
@@ -57,7 +55,7 @@ impl Rates {
         })
     }
 
-    /// Counts a request that had so many bytes under a [limit](Rates::limit). Returns the pause before the next one.
+    /// Records a request that wrote `bytes` to keys with a [limit](Rates::limit), and needed the time `took`. Returns the pause before the next request.
     pub(super) fn pause_after(&mut self, bytes: usize, took: Duration) -> Duration {
         let quickest = *self.quickest.insert(self.quickest.unwrap_or(took).min(took));
         let waited = took.saturating_sub(quickest);
@@ -82,9 +80,9 @@ mod tests {
         assert_eq!(rates.pause_before(b"k", 100_000), Duration::ZERO);
     }
 
-    /// A model of the members' bucket, in which the command wins every race with another client.
+    /// Uses a model of the members' token bucket, in which the command wins every race with another client.
     #[test]
-    fn other_clients_wait_for_less_than_two_seconds_and_the_rate_is_used() {
+    fn pacing_uses_the_rate_without_starving_other_clients() {
         for (rate, is_listed) in [(20e3, true), (200e3, true), (200e3, false), (1e6, false)] {
             let tenants = [Tenant { prefix: "/a/".into(), write_rate: rate as i64, ..Tenant::default() }];
             let mut rates = Rates::new(is_listed.then_some(&tenants[..]));

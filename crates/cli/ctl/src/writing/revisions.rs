@@ -37,14 +37,14 @@ impl Revisions {
         Some(*self.0.first()?.start()..=*self.0.last()?.end())
     }
 
-    /// The other revisions within `bounds`.
+    /// The ranges of revisions within `bounds` that are not in the set.
     pub(crate) fn gaps(&self, bounds: RangeInclusive<i64>) -> Vec<RangeInclusive<i64>> {
         let starts = std::iter::once(*bounds.start()).chain(self.0.iter().map(|range| range.end() + 1));
         let ends = self.0.iter().map(|range| range.start() - 1).chain([*bounds.end()]);
         starts.zip(ends).map(|(start, end)| start..=end).filter(|gap| !gap.is_empty()).collect()
     }
 
-    /// The flag with this set as its value; none for the empty set.
+    /// Formats the flag `--name` with this set as its value. Returns `None` for the empty set.
     pub(crate) fn flag(&self, name: &str) -> Option<String> {
         (!self.0.is_empty()).then(|| format!("--{name} {self}"))
     }
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_set_survives_printing_and_its_gaps_complete_it() {
+    fn sets_round_trip_and_gaps_are_their_complement() {
         for bits in 0..256 {
             let mut set = Revisions::default();
             let has = |revision: &i64| bits >> (revision - 1) & 1 == 1;

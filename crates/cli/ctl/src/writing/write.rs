@@ -1,7 +1,6 @@
 //! Writes the steps of a plan.
 //!
-//! Each key has a small transaction that compares its revision with the one that was seen, and many of these are sent in one request.
-//! So a key that was written meanwhile stays, the others are still put back, and repeating a request or the whole command is safe.
+//! Each key has a small transaction that compares its revision with the one in the plan, and many such transactions are sent in one request. So a key that was written meanwhile is left alone, the other keys are still written, and repeating a request or the whole command is safe.
 //!
 //! Only one request is in flight, so the keys that are written are always the first ones of the plan. To need few round trips,
 //! requests grow while they are quick, and nest their transactions in groups to stay within `--max-txn-ops`.
@@ -29,37 +28,36 @@ use super::quota;
 use super::rates::Rates;
 use crate::base::client::Error;
 use crate::base::failure::{ERROR, Failure, INTERRUPTED};
-use crate::base::sheet;
+use crate::base::human;
 use crate::base::signals::Signals;
 use crate::connection::cluster::Cluster;
 use crate::connection::link::failure;
 
-/// The bytes of keys and values in the first request. Later ones have up to twice as many, which is still below
-/// `--max-request-bytes`. A longer value is sent alone.
+/// The bytes of keys and values in the first request. Later requests have up to twice as many, which is still below the members' default `--max-request-bytes`. A longer value is sent alone.
 const BATCH_BYTES: usize = 512 << 10;
 
-/// A request has at most so many times the steps of the first. The writes of other clients wait while it is applied.
+/// A request has at most this many times the steps of the first request, because the writes of other clients wait while it is applied.
 const MAX_GROWTH: usize = 8;
 
 /// How often a request is retried because a lease has expired meanwhile.
 const ATTEMPTS: usize = 10;
 
-/// How far the writing got.
+/// How far the writing of a plan has got.
 #[derive(Default)]
 pub(crate) struct Progress {
     /// The number of steps whose result is known.
     pub(crate) steps: usize,
-    /// Why it stopped before the last step.
+    /// Why the writing stopped before the last step.
     pub(crate) stop: Option<Failure>,
 }
 
 /// The leases that exist.
 pub(crate) async fn leases(cluster: &Cluster) -> Result<BTreeSet<i64>, Failure> {
-    let response = cluster.ask(LeaseLeasesRequest {}).await.map_err(failure)?;
+    let response = cluster.send(LeaseLeasesRequest {}).await.map_err(failure)?;
     Ok(response.leases.into_iter().map(|lease| lease.id).collect())
 }
 
-/// The most steps in a request without groups, by `--max-txn-ops`.
+/// The most steps that `--max-txn-ops` allows in a request without nested groups.
 pub(crate) fn batch(flags: &Flags) -> usize {
     usize::try_from(flags.uint("max-txn-ops") - 1).unwrap_or(usize::MAX)
 }
@@ -69,7 +67,7 @@ pub(crate) struct Batches<'a> {
     signals: Signals,
     is_interrupted: bool,
     size: RequestSize,
-    /// The command that resumes the plan, until it is printed.
+    /// The command that resumes the plan. It becomes `None` once it is printed.
     resume: Option<&'a str>,
     total: usize,
     pub(crate) progress: Progress,
@@ -81,8 +79,7 @@ impl<'a> Batches<'a> {
         Ok(Batches { signals, is_interrupted: false, size, resume, total, progress: Progress::default() })
     }
 
-    /// Passes the steps to `send`, a request's worth at a time. After a signal it finishes the request that is under way, and
-    /// stops.
+    /// Passes the steps to `send`, as many at a time as fit into one request. After a signal, it finishes the request that is under way, and stops.
     pub(crate) async fn write(
         &mut self,
         steps: &mut [Step],
@@ -98,7 +95,7 @@ impl<'a> Batches<'a> {
             let count = self.size.of(rest);
             let writes = |steps: &[Step]| steps.iter().any(|step| step.action.writes());
             if let Some(resume) = self.resume.take_if(|_| writes(&rest[..count]) && writes(&rest[count..])) {
-                // Printed first, because a process that is killed prints nothing.
+                // The command is printed in advance, because a process that is killed prints nothing.
                 if tty::stderr().is_screen() {
                     tty::stderr().progress("");
                 }
@@ -108,7 +105,7 @@ impl<'a> Batches<'a> {
                 |step: &&Step| step.action.writes() && self.size.rates.limit(&step.key).is_some();
             let limited = rest[..count].iter().filter(is_limited).map(request_bytes).sum();
             let pause = self.size.rates.pause_before(&rest[0].key, limited);
-            if !pause.is_zero() && tokio::time::timeout(pause, self.signals.come()).await.is_ok() {
+            if !pause.is_zero() && tokio::time::timeout(pause, self.signals.recv()).await.is_ok() {
                 self.is_interrupted = true;
                 continue;
             }
@@ -116,7 +113,7 @@ impl<'a> Batches<'a> {
             let mut writing = pin!(send(&mut rest[..count]));
             let written = tokio::select! {
                 written = &mut writing => written,
-                () = self.signals.come() => {
+                () = self.signals.recv() => {
                     self.is_interrupted = true;
                     writing.await
                 }
@@ -140,8 +137,8 @@ impl<'a> Batches<'a> {
                 Ok(Written::Throttled(failure)) | Err(failure) => self.progress.stop = Some(failure),
             }
             if tty::stderr().is_screen() {
-                let done = sheet::number(self.progress.steps as i64);
-                let total = sheet::count(self.total, "key", "keys");
+                let done = human::number(self.progress.steps as i64);
+                let total = human::count(self.total, "key", "keys");
                 tty::stderr().progress(&format!("Writing: {done} of {total}"));
             }
         }
@@ -158,14 +155,14 @@ pub(crate) struct RequestSize {
     /// The most steps that the members accept, as far as is known.
     accepted: usize,
     growth: usize,
-    /// How often a write rate may refuse it: once for each request that the last one has saved.
+    /// How often the next request may be retried if a write rate throttles it: once for each request that was saved by growing the last one.
     retries: usize,
     timeout: Duration,
     pub(crate) rates: Rates,
 }
 
 impl RequestSize {
-    /// For the result of [`batch`], and requests with this timeout.
+    /// `batch` is the result of [`batch`], and `timeout` is the timeout of a request.
     pub(crate) fn new(batch: usize, timeout: Duration) -> RequestSize {
         RequestSize {
             first: batch,
@@ -185,9 +182,9 @@ impl RequestSize {
             replaced += step.replaced as usize;
             replaced <= 2 * BATCH_BYTES
         });
-        let (most, mut bytes) = (grown.count().max(self.first).min(self.accepted), 0);
+        let (max_steps, mut bytes) = (grown.count().max(self.first).min(self.accepted), 0);
         let mut limit = BATCH_BYTES * self.growth.min(2);
-        let fitting = steps.iter().take(most).take_while(|step| {
+        let fitting = steps.iter().take(max_steps).take_while(|step| {
             bytes += request_bytes(step);
             limit = limit.min(self.rates.limit(&step.key).unwrap_or(limit));
             bytes <= limit && step.stage == steps[0].stage
@@ -195,7 +192,7 @@ impl RequestSize {
         fitting.count().max(1)
     }
 
-    /// Doubles the size if that leaves half of the timeout to spare, and halves it otherwise.
+    /// Adapts the size after a request that needed the time `took`. The size doubles if a request twice as slow would leave half of the timeout to spare, and is halved otherwise.
     fn adapt(&mut self, took: Duration) {
         self.retries = self.growth - 1;
         self.growth =
@@ -203,18 +200,18 @@ impl RequestSize {
     }
 }
 
-/// The key is in the comparison, the write and the read.
+/// Estimates the bytes that a step adds to a request. The key occurs three times: in the comparison, the write and the read.
 fn request_bytes(step: &Step) -> usize {
     3 * step.key.len() + step.wanted.as_ref().map_or(0, |wanted| wanted.value.len()) + 64
 }
 
 /// The result of a request.
 pub(crate) enum Written {
-    /// With the revision that it created, if it changed a key.
+    /// The request has succeeded. Has the revision that it created, if it changed a key.
     Done(Option<i64>),
-    /// It was refused for its size, or for the number of its operations.
+    /// The request was refused for its size, or for the number of its operations.
     TooLarge,
-    /// It was refused after it had waited for a write rate, or for memory.
+    /// The request was refused after it had waited for a tenant's write rate, or for memory.
     Throttled(Failure),
 }
 
@@ -224,7 +221,7 @@ fn is_too_large(error: &Error) -> bool {
         || matches!(error, Error::Refused(status) if status.message().contains("message larger than max"))
 }
 
-/// Sends one of `in_flight` encoded writes. None if it is too large for the members, or for the command's own `--max-request-bytes`.
+/// Sends an encoded request, which is one of `in_flight` concurrent ones. Returns `None` if it is too large for the members, or for the command's own `--max-request-bytes`.
 pub(crate) async fn send<Q: UnaryRequest>(
     cluster: &Cluster,
     in_flight: usize,
@@ -234,13 +231,13 @@ pub(crate) async fn send<Q: UnaryRequest>(
         return Ok(None);
     }
     cluster
-        .ask_among(in_flight, Q::METHOD, request.into())
+        .send_encoded(in_flight, Q::METHOD, request.into())
         .await
         .map(Some)
         .or_else(|error| if is_too_large(&error) { Ok(None) } else { Err(error) })
 }
 
-/// Writes the steps in one request. [`Written::TooLarge`] only if there are several.
+/// Writes the steps in one request. Returns [`Written::TooLarge`] only for several steps, so that the caller can split them.
 pub(crate) async fn write_batch(
     cluster: &Cluster,
     steps: &mut [Step],
@@ -252,7 +249,7 @@ pub(crate) async fn write_batch(
     }
 }
 
-/// A value can fit into a put, but not into a transaction. A put compares nothing, so the key must be named by `--overwrite`.
+/// Writes a value that fits into a put, but not into a transaction. A put compares nothing, so it is used only for a key that `--overwrite` names.
 async fn write_too_large(cluster: &Cluster, step: &mut Step, rules: &Rules) -> Result<Option<i64>, Failure> {
     if let Some(wanted) = step.wanted.as_ref().filter(|_| rules.named.contains(&step.key)) {
         match send::<PutRequest>(cluster, 1, put(wanted).encode_to_vec()).await {
@@ -292,7 +289,7 @@ async fn write_compared(
         add_results(&response, &mut results);
         for (step, txn) in steps.iter_mut().filter(|step| step.action.writes()).zip(results) {
             match txn.responses.first().and_then(|first| first.response.as_ref()) {
-                Some(Response::ResponseRange(found)) => step.overtaken_by(found.kvs.first()),
+                Some(Response::ResponseRange(found)) => step.mark_written_later(found.kvs.first()),
                 _ => revision = response.header.map(|header| header.revision),
             }
         }
@@ -304,8 +301,7 @@ async fn write_compared(
     ))
 }
 
-/// The encoding of one transaction that runs these steps in their order. `--max-txn-ops` limits the sum of the lengths of nested
-/// lists, so there are as many groups as each has transactions.
+/// Encodes one transaction that runs these steps in their order. `--max-txn-ops` limits the sum of the lengths of nested lists, so n steps are split into about √n groups of √n transactions.
 fn grouped(steps: &[&Step]) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(steps.iter().map(|step| request_bytes(step)).sum());
     nest(steps.chunks(steps.len().isqrt().max(1)), &mut encoded, |group, out| {
@@ -314,12 +310,12 @@ fn grouped(steps: &[&Step]) -> Vec<u8> {
     encoded
 }
 
-/// Encodes a transaction that runs others, which `encode` writes. prost would measure each of them again at every level above it.
+/// Encodes a transaction with one nested transaction for each item, which `encode` writes. This is done by hand, because prost would compute the length of each nested message again at every level above it.
 fn nest<T>(each: impl ExactSizeIterator<Item = T>, out: &mut Vec<u8>, encode: impl Fn(T, &mut Vec<u8>)) {
-    /// The numbers of `TxnRequest.success` and `RequestOp.request_txn`.
+    /// The protobuf field numbers of `TxnRequest.success` and `RequestOp.request_txn`.
     const SUCCESS: u32 = 2;
     const REQUEST_TXN: u32 = 4;
-    // A single one is not nested, so that it fits any `--max-txn-ops`.
+    // A single transaction is not nested, so that it fits any `--max-txn-ops`.
     if each.len() == 1 {
         return each.for_each(|one| encode(one, out));
     }
@@ -333,7 +329,7 @@ fn nest<T>(each: impl ExactSizeIterator<Item = T>, out: &mut Vec<u8>, encode: im
     }
 }
 
-/// Adds the responses to the transactions that were [`grouped`].
+/// Appends to `results` the response to each step's transaction in a request that was [`grouped`].
 fn add_results<'a>(response: &'a TxnResponse, results: &mut Vec<&'a TxnResponse>) {
     for result in &response.responses {
         match &result.response {
@@ -343,7 +339,7 @@ fn add_results<'a>(response: &'a TxnResponse, results: &mut Vec<&'a TxnResponse>
     }
 }
 
-/// The transaction for one key. It only reads the key if that is no longer what was seen.
+/// Builds the transaction for one key. It writes the key if its revision is still the planned one, and otherwise reads the key.
 pub(crate) fn request(step: &Step) -> TxnRequest {
     let key = || step.key.clone();
     let compare = Compare {

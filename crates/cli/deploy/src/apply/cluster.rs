@@ -1,4 +1,4 @@
-//! The requests of `apply`, as the folder's user `root`. Each observation uses new connections.
+//! The requests that `apply` sends to the cluster, with the folder's certificate for the user `root`. Each observation uses new connections.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -83,24 +83,24 @@ impl Cluster {
 
     async fn visit(&self, host: &str) -> Result<(OverviewResponse, Vec<Member>, Server), String> {
         let client = self.connect(host).await?;
-        // After this read, the other responses are current.
+        // This linearizable read shows whether the server is ready, and makes the following responses current.
         let mut is_ready =
-            ask(&client, RangeRequest { key: "health".into(), count_only: true, ..Default::default() })
+            send(&client, RangeRequest { key: "health".into(), count_only: true, ..Default::default() })
                 .await
                 .is_ok();
-        let overview = ask(&client, OverviewRequest {}).await?;
-        // A member that differs from the majority serves no keys but votes, so the others may restart, as with --auto-repair.
+        let overview = send(&client, OverviewRequest {}).await?;
+        // A member whose data differs from the majority's serves no keys, but votes. It counts as ready, so that the others may restart, for example to enable --auto-repair.
         let has_differing_data =
             !is_ready && overview.problems.iter().any(|problem| problem.is(api::problems::Kind::DataDiffers));
         if has_differing_data {
-            is_ready = ask(&client, MemberListRequest { linearizable: true }).await.is_ok();
+            is_ready = send(&client, MemberListRequest { linearizable: true }).await.is_ok();
         }
         let mut server = Server { is_ready, has_differing_data, ..Server::default() };
         let mut members = Vec::new();
         if is_ready && !overview.is_replica {
-            members = ask(&client, MemberListRequest { linearizable: false }).await?.members;
+            members = send(&client, MemberListRequest { linearizable: false }).await?.members;
             server.has_authentication =
-                ask(&client, AuthStatusRequest {}).await.ok().map(|status| status.enabled);
+                send(&client, AuthStatusRequest {}).await.ok().map(|status| status.enabled);
         }
         Ok((overview, members, server))
     }
@@ -111,7 +111,7 @@ impl Cluster {
         Client::connect(&self.settings.at(&endpoint)).await.map_err(|error| error.to_string())
     }
 
-    /// Sends a request to `host`. The error `done` means that it has taken effect before.
+    /// Sends a request to `host`, with retries while the cluster is unavailable. The error `done` means that the change was made earlier, and counts as a success.
     fn change<Q: UnaryRequest + Clone>(
         &self,
         host: &str,
@@ -121,9 +121,9 @@ impl Cluster {
         self.runtime.block_on(async {
             let (client, until) = (self.connect(host).await?, Instant::now() + 4 * TIMEOUT);
             loop {
-                match client.ask(request.clone(), Some(until + TIMEOUT)).await {
+                match client.call(request.clone(), Some(until + TIMEOUT)).await {
                     Err(error) if done.is_some_and(|done| error.is(done)) => return Ok(()),
-                    // Members must have been connected for five seconds.
+                    // A cluster refuses membership changes until its members have been connected for five seconds.
                     Err(error) if error.is_unavailable() && Instant::now() < until => {
                         tokio::time::sleep(TIMEOUT / 5).await
                     }
@@ -172,6 +172,6 @@ impl Cluster {
     }
 }
 
-async fn ask<Q: UnaryRequest>(client: &Client, request: Q) -> Result<Q::Response, String> {
-    client.ask(request, Some(Instant::now() + TIMEOUT)).await.map_err(|error| error.to_string())
+async fn send<Q: UnaryRequest>(client: &Client, request: Q) -> Result<Q::Response, String> {
+    client.call(request, Some(Instant::now() + TIMEOUT)).await.map_err(|error| error.to_string())
 }

@@ -14,45 +14,45 @@ pub(super) type Hosts = BTreeSet<String>;
 
 pub(super) const SECRET: &str = "ETCD_CLUSTER_SECRET";
 
-/// The folder and the command line.
+/// The wanted state, from the folder and the command line.
 #[derive(Clone, Default)]
 pub(super) struct Goal {
-    /// The members and standbys that are not revoked.
+    /// The wanted configuration of each member and standby that is not revoked, by host.
     pub configs: BTreeMap<String, Config>,
     pub standbys: Hosts,
-    /// Listed or removed machines that are never contacted, since an intruder may have them.
+    /// The listed or removed machines whose certificates are revoked. They are never contacted, since an intruder may control them.
     pub revoked: Hosts,
     /// The machine of each peer certificate, by its serial number.
     pub holders: BTreeMap<String, String>,
     pub history: FolderHistory,
-    /// The folder records that the cluster has run.
+    /// Whether the folder records that the cluster has run.
     pub exists: bool,
     pub packages: Vec<Package>,
     pub creates: bool,
     pub is_files_only: bool,
     pub overwrite: Hosts,
-    /// Why a new machine stays out of this run. `fitness` decides that once, before the first change.
+    /// For each new machine that this run leaves out, the reason. `fitness` decides that once, before the first change.
     pub unfit: BTreeMap<String, String>,
 }
 
-/// The contents of `/etc/cairn`. On a machine, the values and digests that the folder does not know have stand-ins: see `sealed`.
+/// The contents of `/etc/cairn`, wanted or observed. In an observed one, values that the folder does not know are replaced by keyed digests: see `sealed`.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Config {
     pub variables: Variables,
-    /// Of all files but the settings and the revocation lists.
+    /// The digests of all files except the settings and the revocation lists, by file name.
     pub digests: BTreeMap<String, String>,
-    /// For clients, and for peers.
+    /// The TLS files for clients, and those for peers.
     pub tls: [Tls; 2],
 }
 
-/// Certificates appear as their serial numbers.
+/// One CA file with its certificate and revocation list. Certificates are given by their serial numbers.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Tls {
     pub cas: BTreeSet<String>,
-    /// The one of these that has signed the machine's certificate.
+    /// The CA in `cas` that has signed the machine's certificate.
     pub issuer: Option<String>,
     pub has_expired: bool,
-    /// None without a readable list.
+    /// The entries of the revocation list; `None` without a readable list.
     pub revoked: Option<BTreeSet<String>>,
 }
 
@@ -60,31 +60,31 @@ pub(super) struct Tls {
 pub(super) struct Package {
     pub path: String,
     pub is_debian: bool,
-    /// As `uname -m` prints it.
+    /// The processor architecture, as `uname -m` prints it.
     pub architecture: String,
-    /// The digest of its binary.
+    /// The digest of the binary in the package.
     pub binary: String,
 }
 
-/// An error means that nothing is known.
+/// One observation of all machines, by host. An `Err` has the reason why nothing is known about a host.
 #[derive(Default)]
 pub(super) struct Facts {
-    /// From SSH.
+    /// What was read over SSH.
     pub machines: BTreeMap<String, Result<Machine, String>>,
-    /// From the port for clients.
+    /// What the servers report at their client ports.
     pub servers: BTreeMap<String, Result<Server, String>>,
-    /// This run has saved one.
+    /// Whether this run has saved a snapshot.
     pub has_snapshot: bool,
 }
 
 #[derive(Clone, Default)]
 pub(super) struct Machine {
     pub config: Config,
-    /// The [`settings_digest`] of its `cairn.env`.
+    /// The [`settings_digest`] of the machine's `cairn.env`.
     pub settings: String,
-    /// What the unit sets before and after `cairn.env`.
-    pub around: [Variables; 2],
-    /// The unit passes flags, which this command does not read.
+    /// The variables that the unit sets before `cairn.env`, and those that it sets after it.
+    pub unit_variables: [Variables; 2],
+    /// Whether the unit passes flags to the server, which `apply` does not read.
     pub has_flags: bool,
     pub is_enabled: bool,
     pub process: Option<Process>,
@@ -94,44 +94,44 @@ pub(super) struct Machine {
     pub binary: Option<String>,
     /// The path that the unit starts.
     pub command: String,
-    /// Whether an archive can be installed, and whether a Debian package.
+    /// Whether an archive can be installed, and whether a Debian package can.
     pub accepts: [bool; 2],
     pub architecture: String,
     /// The version of systemd.
     pub systemd: Option<u32>,
-    /// Of the user `cairn`.
+    /// The UID of the user `cairn`.
     pub uid: Option<u32>,
     pub lacks_address: bool,
-    /// Its clock is so far behind that new certificates are not yet valid.
+    /// Whether the machine's clock is so far behind that new certificates are not yet valid there.
     pub has_late_clock: bool,
-    /// In the directories that the folder names.
+    /// The data in the directories that the folder's settings name.
     pub data: Data,
-    /// Its present settings name other directories, which have data.
+    /// Whether the machine's current settings name other directories than the folder's, and those have data.
     pub has_data_elsewhere: bool,
-    /// Identifies the restore from which its data come.
+    /// Identifies the restore from which the machine's data comes.
     pub origin: String,
     pub share: Share,
-    pub survey: Survey,
+    pub preflight: Preflight,
 }
 
-/// What could keep a new machine from working. It is examined only before the first change.
+/// What could keep a new machine from working. This is checked only before the first change.
 #[derive(Clone, Default)]
-pub(super) struct Survey {
+pub(super) struct Preflight {
     pub listeners: Vec<SocketAddr>,
-    /// The listed names that do not resolve there.
+    /// The listed host names that do not resolve on this machine.
     pub unresolved: Hosts,
-    /// Why the service could not use one of its directories.
-    pub obstacles: BTreeMap<String, String>,
+    /// The directories that the service could not use, each with the reason.
+    pub unusable_dirs: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Default)]
 pub(super) struct Process {
     pub id: u64,
     pub variables: Variables,
-    /// It has not served yet.
+    /// Whether the process has not served clients yet.
     pub is_starting: bool,
     pub has_old_binary: bool,
-    /// A step has installed files for a restart, and has failed before that.
+    /// Whether a step has installed files that need a restart, and has failed before the restart.
     pub has_old_files: bool,
 }
 
@@ -141,11 +141,11 @@ pub(super) enum Data {
     None,
     Member,
     Replica,
-    /// Of a member without which the cluster has gone on.
+    /// The data of a member that the cluster has left behind, such as an old disk image.
     Outdated,
 }
 
-/// The folder for backups. It is examined only if it is new to the machine.
+/// The state of the shared directory for backups. It is checked only if the directory is new to the machine.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(super) enum Share {
     #[default]
@@ -159,19 +159,19 @@ pub(super) struct Server {
     pub cluster: u64,
     pub is_replica: bool,
     pub is_leader: bool,
-    /// It has served a linearizable read.
+    /// Whether the server has served a linearizable read.
     pub is_ready: bool,
-    /// Its data differ from the majority's, so it votes but serves no keys.
+    /// Whether the server's data differs from the majority's, so that it votes but serves no keys.
     pub has_differing_data: bool,
-    /// The IDs by host, including those of learners.
+    /// The member IDs by host, including those of learners.
     pub members: BTreeMap<String, u64>,
     pub voters: Hosts,
     pub disconnected: Hosts,
     pub alarms: BTreeSet<String>,
-    /// Their names.
+    /// The names of the problems that the server reports.
     pub problems: BTreeSet<String>,
     pub is_fenced: bool,
-    /// None if it is unknown.
+    /// Whether authentication is enabled; `None` if that is unknown.
     pub has_authentication: Option<bool>,
     pub bytes_in_use: u64,
     pub quota: u64,
@@ -202,11 +202,10 @@ impl Facts {
         all.filter(|(_, server)| server.is_ready && !server.is_replica)
     }
 
-    /// Asks the servers. They do not respond at one instant, so a machine that joins meanwhile can seem to be another cluster.
-    /// They are therefore asked again, for a few times, while their lists of members differ.
-    pub(super) fn ask_servers(&mut self, mut ask: impl FnMut() -> BTreeMap<String, Result<Server, String>>) {
+    /// Queries the servers with `query`. They do not respond at the same instant, so a machine that joins meanwhile can seem to belong to another cluster. The query is therefore repeated, a few times at most, while their member lists differ.
+    pub(super) fn query_servers(&mut self, mut query: impl FnMut() -> BTreeMap<String, Result<Server, String>>) {
         for _ in 0..4 {
-            self.servers = ask();
+            self.servers = query();
             if self.serving().all(|(_, one)| self.serving().all(|(_, other)| one.members == other.members)) {
                 break;
             }
@@ -217,7 +216,7 @@ impl Facts {
         self.serving().next().map(|(_, server)| server)
     }
 
-    /// Whether one of the voters that count reaches enough others of them for a majority.
+    /// Whether the voters for which `counts` is true could elect a leader: one of them is connected to enough of the others for a majority of all `voters`.
     pub(super) fn could_elect(&self, voters: &Hosts, counts: impl Fn(&String) -> bool) -> bool {
         let is_cut = |one: &str, other: &str| {
             self.server(other).and(self.server(one)).is_some_and(|server| server.disconnected.contains(other))
@@ -228,7 +227,7 @@ impl Facts {
     }
 
     /// Why a machine is not ready.
-    pub(super) fn trouble(&self, host: &str) -> String {
+    pub(super) fn why_not_ready(&self, host: &str) -> String {
         match (self.machine(host), self.servers.get(host)) {
             (Some(machine), _) if machine.process.is_none() => {
                 format!("its service is not running{}", machine.status)
@@ -253,7 +252,7 @@ impl Machine {
 
     /// The environment of the service with these settings.
     pub(super) fn environment(&self, config: &Config) -> Variables {
-        [&self.around[0], &config.variables, &self.around[1]].into_iter().flat_map(Variables::clone).collect()
+        [&self.unit_variables[0], &config.variables, &self.unit_variables[1]].into_iter().flat_map(Variables::clone).collect()
     }
 
     /// The environment of the service, now or at its next start.
@@ -281,7 +280,7 @@ impl Config {
         all.map(|(name, _)| name.as_str())
     }
 
-    /// Those of them that a running server reloads. Dropping a CA needs a restart, which closes its connections.
+    /// The new certificate files that a running server reloads by itself. A CA file that drops a CA is left out, because only a restart closes the connections that this CA has authenticated.
     pub(super) fn new_certificates<'a>(&'a self, installed: &'a Config) -> Vec<&'a str> {
         let drops = |name: &str| {
             (0..2).any(|at| name == ISSUED[at] && !installed.tls[at].cas.is_subset(&self.tls[at].cas))
@@ -289,7 +288,7 @@ impl Config {
         self.new_files(installed).filter(|name| ISSUED.contains(name) && !drops(name)).collect()
     }
 
-    /// The entries of one revocation list that `installed` lacks.
+    /// The entries of a revocation list that `installed` lacks. `at` is 0 for the clients' list, and 1 for the peers'.
     pub(super) fn new_revocations<'a>(
         &'a self,
         installed: &'a Config,
@@ -332,8 +331,7 @@ impl Goal {
         self.configs.keys().chain(self.history.removed.difference(&self.revoked))
     }
 
-    /// Records that all machines match. Any earlier file that appears on one is then somebody else's change.
-    /// Of the removed machines, the folder keeps those that are `absent`.
+    /// Records in `history` that all machines match the folder. If an earlier version of a file then appears on a machine, it counts as a change from outside this folder. Of the removed machines, only those in `absent` are remembered.
     pub(super) fn complete(&self, history: &mut FolderHistory, absent: &Hosts) {
         let digests = |config: &Config| {
             config.digests.values().cloned().chain([settings_digest(&config.variables, true)]).collect()
@@ -344,7 +342,7 @@ impl Goal {
         history.is_complete = true;
     }
 
-    /// Follows the folder, which has revoked `hosts`, and has these lists for clients and for peers.
+    /// Updates the goal after the folder has revoked `hosts`. `lists` are the new revocation lists for clients and for peers.
     pub(super) fn revoke(&mut self, hosts: &Hosts, lists: &[Option<BTreeSet<String>>; 2]) {
         self.revoked.extend(hosts.iter().cloned());
         for (tls, list) in self.configs.values_mut().flat_map(|config| config.tls.iter_mut().zip(lists)) {
@@ -379,7 +377,7 @@ impl Goal {
         self.package_for(machine).filter(|package| Some(&package.binary) != machine.binary.as_ref())
     }
 
-    /// The changes that need a restart, without any secret.
+    /// Describes the changes on a machine that need a restart. The descriptions contain no secret.
     pub(super) fn changes(&self, host: &str, machine: &Machine) -> Vec<String> {
         let config = &self.configs[host];
         let (wanted, mut current) = (machine.environment(config), machine.current());
@@ -406,7 +404,7 @@ impl Goal {
         names.into_iter().map(shown).chain(files).chain(unread).collect()
     }
 
-    /// The machines that SSH reaches, and that accept a revoked certificate of a user.
+    /// The machines that SSH reaches, and that still accept a revoked certificate of a user.
     pub(super) fn admitting_users(&self, facts: &Facts) -> Hosts {
         let admits = |config: &Config, machine: &Machine| {
             config.new_revocations(&machine.config, 0).any(|serial| !self.holders.contains_key(serial))
@@ -416,7 +414,7 @@ impl Goal {
         all.map(|(host, ..)| host.clone()).collect()
     }
 
-    /// The machines with a certificate that the new lists would reject, and that cannot get another.
+    /// The machines that the new revocation lists would cut off: their certificate is revoked, and this run cannot give them a new one.
     pub(super) fn cut_off(&self, facts: &Facts) -> Hosts {
         let in_use = self.reached(facts).filter(|(.., machine)| machine.is_in_use());
         let serials = in_use.flat_map(|(_, config, machine)| config.new_revocations(&machine.config, 1));
@@ -428,7 +426,7 @@ impl Goal {
     }
 }
 
-/// Whether more than half of the voters count.
+/// Whether `counts` is true for more than half of the voters.
 pub(super) fn is_majority(voters: &Hosts, counts: impl Fn(&String) -> bool) -> bool {
     2 * voters.iter().filter(|host| counts(host)).count() > voters.len()
 }
@@ -449,7 +447,7 @@ mod tests {
         };
         let mut lists_of_a = [&["a"][..], &["a", "b"]].into_iter();
         let mut facts = Facts { machines: BTreeMap::new(), servers: BTreeMap::new(), has_snapshot: false };
-        facts.ask_servers(|| {
+        facts.query_servers(|| {
             let of_a = lists_of_a.next().expect("servers that agree are not asked again");
             BTreeMap::from([("a".to_owned(), server(of_a)), ("b".to_owned(), server(&["a", "b"]))])
         });

@@ -1,6 +1,6 @@
-//! Whether the machines that a run creates or adds can work. That is decided once, before the first change.
+//! Checks whether the machines that a run creates or adds can work. A machine that cannot is *unfit*. That is decided once, before the first change.
 //!
-//! An unfit machine refuses the run, unless that also revokes, renews, removes or recovers. Then only the new machines stay out.
+//! An unfit machine makes the whole run fail, unless the run also has urgent steps, which revoke, renew, remove or recover. In that case only the new machines are left out.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -20,10 +20,10 @@ const LISTENERS: [&str; 4] = [
     "ETCD_LISTEN_METRICS_URLS",
 ];
 
-/// The first version with all options and outputs that the steps on a machine use.
+/// The first version of systemd with all options and outputs that the steps on a machine use.
 const OLDEST_SYSTEMD: u32 = 239;
 
-/// The plan to approve, and the goal by which the run plans again.
+/// Returns the goal with its unfit machines filled in, from which the run plans again after each step, and the plan for the operator to approve.
 pub(super) fn first_plan(goal: &Goal, facts: &Facts) -> Result<(Goal, Plan), String> {
     let new = Vec::from_iter(
         goal.reached(facts).filter(|(.., machine)| machine.data == Data::None && !goal.is_files_only),
@@ -45,13 +45,13 @@ pub(super) fn first_plan(goal: &Goal, facts: &Facts) -> Result<(Goal, Plan), Str
     }
     let goal = Goal { unfit, ..goal.clone() };
     let plan = plan(&goal, facts)?;
-    // A member may restart for new CAs or secrets. A standby also restarts for a new list of members.
-    let is_pressing = |step: &Step| match step.action {
+    // A member's restart is urgent, because it may be for new CAs or secrets. A standby's restart is not, because a new list of members also causes it.
+    let is_urgent = |step: &Step| match step.action {
         Action::Restart => step.hosts.is_disjoint(&goal.standbys),
         action => !matches!(action, Action::Files | Action::Snapshot | Action::Upgrade),
     };
-    if !refusal.is_empty() && (is_empty(&goal, facts) || !plan.steps.iter().any(is_pressing)) {
-        let others = plan.left.iter().filter(|(host, _)| !goal.unfit.contains_key(*host)).map(|(_, why)| why);
+    if !refusal.is_empty() && (is_empty(&goal, facts) || !plan.steps.iter().any(is_urgent)) {
+        let others = plan.left_out.iter().filter(|(host, _)| !goal.unfit.contains_key(*host)).map(|(_, why)| why);
         return Err(others.fold(refusal, |text, why| text + "\n" + why));
     }
     Ok((goal, plan))
@@ -68,8 +68,8 @@ fn reasons(goal: &Goal, facts: &Facts, host: &str, config: &Config, machine: &Ma
     let variables = machine.environment(config);
     let urls = LISTENERS.iter().flat_map(|name| value(&variables, name).split(',')).flat_map(Url::parse);
     let urls = Vec::from_iter(urls);
-    let taken = machine.survey.listeners.iter().filter(|other| {
-        // A service that waits for its cluster has its own ports.
+    let taken = machine.preflight.listeners.iter().filter(|other| {
+        // If the service is already running, and waits for its cluster, then the listeners are its own.
         machine.process.is_none()
             && urls.iter().any(|url| url.port == other.port() && overlap(&url.host, other.ip()))
     });
@@ -82,12 +82,12 @@ fn reasons(goal: &Goal, facts: &Facts, host: &str, config: &Config, machine: &Ma
     }
 
     let is_member = |name: &str| !goal.standbys.contains(name) && facts.machine(name).is_some();
-    let names = listed(machine.survey.unresolved.iter().filter(|name| *name == host || is_member(name)));
+    let names = listed(machine.preflight.unresolved.iter().filter(|name| *name == host || is_member(name)));
     let others = goal.reached(facts).filter(|(other, _, machine)| {
         is_member(host)
             && is_member(other)
             && machine.data != Data::None
-            && machine.survey.unresolved.contains(host)
+            && machine.preflight.unresolved.contains(host)
     });
     let (others, advice) = (
         listed(others.map(|(other, ..)| other)),
@@ -101,9 +101,9 @@ fn reasons(goal: &Goal, facts: &Facts, host: &str, config: &Config, machine: &Ma
     }
 
     reasons.extend(
-        machine.survey.obstacles.iter().map(|(dir, why)| format!("cannot keep its data in {dir}: {why}")),
+        machine.preflight.unusable_dirs.iter().map(|(dir, why)| format!("cannot keep its data in {dir}: {why}")),
     );
-    // A member also serves without its backups, which matters more in a recovery.
+    // A missing share is tolerated in a recovery: the member serves without backups, and restoring the cluster matters more.
     if machine.share == Share::Unmounted && is_member(host) && !is_recovery(goal, facts, host, machine) {
         reasons.push(unmounted(config));
     }
@@ -122,7 +122,7 @@ fn overlap(host: &str, other: IpAddr) -> bool {
     }
 }
 
-/// Whether an empty machine makes up for a loss.
+/// Whether an empty machine replaces a lost member or its lost data.
 fn is_recovery(goal: &Goal, facts: &Facts, host: &str, machine: &Machine) -> bool {
     let is_short = facts.quorum().is_none_or(|quorum| {
         quorum.problems.contains("MachinesMissing")

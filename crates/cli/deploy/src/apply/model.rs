@@ -1,10 +1,9 @@
-//! Draws folders, machines and jobs. It runs a job once undisturbed, and then with a fault at each of its events, after which an operator
-//! with a stale folder tries too. `model/world.rs` asserts that each step is safe, and this file that plans are true and jobs finish.
+//! A randomized test of `apply`. It generates folders, machines and *jobs*, which are changes that an operator makes. It runs a job once undisturbed, and then with a fault at each of its events, after which an operator with a stale folder tries too. `model/world.rs` asserts that each step is safe. This file asserts that a run follows its plan, and that jobs finish.
 
 #![allow(clippy::unwrap_used)]
 
 mod examples;
-mod promises;
+mod guarantees;
 mod world;
 
 use std::collections::BTreeSet;
@@ -21,7 +20,7 @@ use crate::folder::settings_digest;
 use crate::folder::texts::{JOIN, STANDBYS, STATE};
 use world::{Fault, Model, Node};
 
-/// A folder.
+/// An operator's copy of the cluster folder.
 #[derive(Clone, Default)]
 struct Operator {
     goal: Goal,
@@ -29,7 +28,7 @@ struct Operator {
     tls: Tls,
     /// The revoked certificates of users.
     users: BTreeSet<String>,
-    /// All [`contents`] that it has had.
+    /// All [`contents`] that this folder has ever had.
     known: BTreeSet<String>,
 }
 
@@ -96,7 +95,7 @@ impl Operator {
 }
 
 impl Model {
-    /// Empty machines, and their folder.
+    /// Creates empty machines, and a folder that lists them.
     fn new(members: usize, standbys: usize) -> Model {
         let mut model = Model::default();
         let operator = &mut model.operator;
@@ -165,7 +164,7 @@ impl Model {
                 is_sound = false;
             }
             10 => (operator.goal.packages[0].binary, is_sound) = ("exits".to_owned(), false),
-            // The next round of a rotation. Two in one run are too many.
+            // The next round of a rotation of the cluster secret. Two rounds in one run must be refused.
             11 => {
                 let old = value(&operator.shared, "ETCD_CLUSTER_SECRET").to_owned();
                 operator.set(
@@ -338,12 +337,12 @@ fn no_fault_makes_a_run_unsafe_and_the_next_run_finishes() {
                 world.fault = Some((event, fault, host.clone()));
                 let _ = world.apply();
                 world.fault = None;
-                let mut has_rival_written = false;
+                let mut has_stale_operator_written = false;
                 if random.one_in(2) {
                     let own = std::mem::replace(&mut world.operator, stale.clone());
                     world.operator.set("ETCD_LOG_LEVEL", "rival");
                     refused += u64::from(world.apply().is_err_and(|why| why.contains("newest copy")));
-                    (world.operator, has_rival_written) = (own, !world.performed.is_empty());
+                    (world.operator, has_stale_operator_written) = (own, !world.performed.is_empty());
                 } else {
                     let _ = world.apply();
                 }
@@ -359,7 +358,7 @@ fn no_fault_makes_a_run_unsafe_and_the_next_run_finishes() {
                 match world.apply() {
                     Ok(()) => resumed += 1,
                     Err(why) => {
-                        assert!(!finishes || has_rival_written, "{fault:?} of {host} at {event}: {why}")
+                        assert!(!finishes || has_stale_operator_written, "{fault:?} of {host} at {event}: {why}")
                     }
                 }
             }

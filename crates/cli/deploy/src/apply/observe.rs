@@ -10,7 +10,7 @@ use datadir::{Action, Condition, Listing, MemberState};
 use serde_json::Value;
 use tls::{Issued, Serial};
 
-use super::facts::{Config, Data, Machine, Package, Process, Share, Survey, Tls};
+use super::facts::{Config, Data, Machine, Package, Process, Share, Preflight, Tls};
 use super::sealed::Seal;
 use super::ssh::Session;
 use crate::env_file::{self, Variables, value};
@@ -22,7 +22,7 @@ use crate::folder::{Files, SETTINGS};
 const ARCHIVE_BINARY: &str = "/usr/local/bin/cairn";
 const DEBIAN_BINARY: &str = "/usr/bin/cairn";
 
-/// `files` needs only the settings and the public ones.
+/// Builds a configuration from a machine's files and their digests. `files` needs to contain only the settings and the public files.
 pub(super) fn config(files: &Files, mut digests: BTreeMap<String, String>) -> Result<Config, String> {
     let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
     for (name, bytes) in files.iter().filter(|(name, _)| files::is_public(name)) {
@@ -45,14 +45,14 @@ pub(super) fn config(files: &Files, mut digests: BTreeMap<String, String>) -> Re
     Ok(Config { variables: env_file::variables(&text(files, SETTINGS)), digests, tls })
 }
 
-/// `wanted` is None for a machine that leaves.
+/// Observes a machine over SSH. `wanted` is the folder's configuration for it, or `None` if the machine was removed from the folder.
 pub(super) fn machine(
     session: &mut Session,
     host: &str,
     wanted: Option<&Config>,
     seal: &Seal,
 ) -> Result<Machine, String> {
-    let found = ask(session, [vec!["service_facts", host, &seal.key], seal.uncounted.clone()].concat())?;
+    let found = read_facts(session, [vec!["service_facts", host, &seal.key], seal.uncounted.clone()].concat())?;
     let get = |name| text(&found, name).trim().to_owned();
     let (unit, report) = (pairs(&get("unit"), '\n'), seal.open(&found));
     let process = value(&unit, "MainPID").parse().ok().filter(|id| *id != 0).map(|id| Process {
@@ -71,7 +71,7 @@ pub(super) fn machine(
     let mut machine = Machine {
         config: Config { variables: report.file, ..config(&found, report.digests)? },
         settings: report.settings,
-        around: report.around,
+        unit_variables: report.unit_variables,
         has_flags: get("flags") != "0",
         is_enabled: value(&unit, "UnitFileState") == "enabled",
         process,
@@ -94,7 +94,7 @@ pub(super) fn machine(
     let (current, is_leaving) = (machine.current(), wanted.is_none());
     let wanted = wanted.map_or(current.clone(), |config| machine.environment(config));
     (machine.data, machine.origin) = match data(session, &wanted) {
-        // A failed disk must not keep its service enabled.
+        // If the data of a removed machine cannot be read, it is assumed to be a member's, so that a failed disk does not keep the service from being disabled.
         Err(_) if is_leaving && !session.is_lost() => return Ok(Machine { data: Data::Member, ..machine }),
         result => result?,
     };
@@ -115,8 +115,7 @@ pub(super) fn machine(
     Ok(machine)
 }
 
-/// Whether the service would run the binary of an archive, and that of a Debian package, once it is installed. The archive's replaces
-/// a link at its path, and leaves the link's target.
+/// Whether the service would run the binary of an archive once that is installed, and the same for a Debian package. An archive's binary replaces a symbolic link at its path, and leaves the link's target alone.
 fn accepts(found: &Files) -> [bool; 2] {
     let get = |name| text(found, name).trim().to_owned();
     let (is_debian, is_missing) = (get("installed") == DEBIAN_BINARY, get("binary").is_empty());
@@ -128,29 +127,29 @@ fn accepts(found: &Files) -> [bool; 2] {
     ]
 }
 
-/// `variables` are the environment of a machine that is yet to get its data.
-pub(super) fn survey(
+/// Collects what could keep a new machine from working. `variables` is the service's environment if the machine has no data yet; only then are its directories checked.
+pub(super) fn preflight(
     session: &mut Session,
     hosts: &[&str],
     variables: Option<&Variables>,
-) -> Result<Survey, String> {
+) -> Result<Preflight, String> {
     let names = hosts.iter().copied().filter(|host| host.parse::<IpAddr>().is_err());
-    let found = ask(session, ["network_facts"].into_iter().chain(names).collect())?;
-    let mut survey = Survey {
+    let found = read_facts(session, ["network_facts"].into_iter().chain(names).collect())?;
+    let mut preflight = Preflight {
         listeners: text(&found, "listeners").lines().filter_map(socket).collect(),
         unresolved: text(&found, "unresolved").lines().map(str::to_owned).collect(),
-        ..Survey::default()
+        ..Preflight::default()
     };
     let [data, wal] = variables.map(directories).unwrap_or_default();
     let outer = [data].into_iter().chain((!Path::new(wal).starts_with(data)).then_some(wal));
     for dir in outer.filter(|dir| dir.starts_with('/')) {
         let why = session.call(&[vec!["obstacle", dir]])?;
-        survey.obstacles.extend((!why.is_empty()).then(|| (dir.to_owned(), why)));
+        preflight.unusable_dirs.extend((!why.is_empty()).then(|| (dir.to_owned(), why)));
     }
-    Ok(survey)
+    Ok(preflight)
 }
 
-/// An address in `/proc/net/tcp` or `tcp6`, whose words are little-endian on both architectures.
+/// Parses an address in `/proc/net/tcp` or `tcp6`. Its 32-bit words are little-endian on both supported architectures.
 fn socket(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
     let word = |at| u32::from_str_radix(address.get(at..at + 8)?, 16).ok().map(u32::to_le_bytes);
@@ -176,7 +175,7 @@ pub(super) fn share(variables: &Variables) -> Option<&str> {
 fn data(session: &mut Session, variables: &Variables) -> Result<(Data, String), String> {
     let mut call = [&["data_facts"][..], &directories(variables)].concat();
     MemberState::file_names().for_each(|name| call.push(name));
-    let found = ask(session, call)?;
+    let found = read_facts(session, call)?;
     let [root, member, snapshots, default_wal, wal] = ["root", "member", "snapshots", "default_wal", "wal"]
         .map(|name| text(&found, name).lines().map(str::to_owned).collect());
     let listing = Listing { root, member, snapshots, default_wal, wal, ..Listing::default() };
@@ -191,25 +190,25 @@ fn data(session: &mut Session, variables: &Variables) -> Result<(Data, String), 
     Ok((data, state.identity.origin.state.unwrap_or_default()))
 }
 
-/// The last complaint in a server log.
+/// The message of the last error in a server log.
 fn last_error(log: &str) -> String {
-    let complaint = |line: &str| match serde_json::from_str::<Value>(line) {
+    let error_message = |line: &str| match serde_json::from_str::<Value>(line) {
         Ok(entry) if entry["level"] == "fatal" || entry["error"].is_string() => {
             Some(Vec::from_iter(["msg", "error"].iter().filter_map(|field| entry[field].as_str())).join(": "))
         }
         _ => None,
     };
-    log.lines().rev().find_map(complaint).unwrap_or_default()
+    log.lines().rev().find_map(error_message).unwrap_or_default()
 }
 
-fn ask(session: &mut Session, call: Vec<&str>) -> Result<Files, String> {
-    // The facts before an error are no part of its message.
+fn read_facts(session: &mut Session, call: Vec<&str>) -> Result<Files, String> {
+    // The output of a failed call also has the facts that were printed before the error. They are left out of the message.
     let message =
         |output: String| Vec::from_iter(output.lines().filter(|line| decoded(line).is_empty())).join("\n");
     session.call(&[call]).map(|output| decoded(&output)).map_err(message)
 }
 
-/// Each fact is a line with its name, and its value in Base64.
+/// Parses the output of a remote script. Each fact is a line with its name, and its value in Base64.
 pub(super) fn decoded(output: &str) -> Files {
     let lines = output.lines().filter_map(|line| line.split_once(' '));
     lines.filter_map(|(name, value)| Some((name.to_owned(), BASE64_STANDARD.decode(value).ok()?))).collect()
@@ -224,7 +223,7 @@ fn pairs(text: &str, separator: char) -> Variables {
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-/// None unless `bytes` are Cairn's Debian package or archive.
+/// Reads the architecture and the binary's digest from a package. Returns `None` unless `bytes` are Cairn's Debian package or archive.
 pub(super) fn package(path: &str, bytes: &[u8]) -> Option<Package> {
     let (is_debian, mut packed) = (bytes.starts_with(b"!<arch>"), Vec::new());
     let mut parts = ar::Archive::new(bytes);
@@ -242,7 +241,7 @@ pub(super) fn package(path: &str, bytes: &[u8]) -> Option<Package> {
         entry.read_to_end(&mut binary).ok()?;
         (entry.path_bytes().ends_with(b"/cairn") && binary.starts_with(b"\x7fELF")).then_some(binary)
     })?;
-    // The machine in the ELF header.
+    // Byte 18 of the ELF header is the low byte of `e_machine`.
     let architecture = match binary.get(18)? {
         62 => "x86_64",
         183 => "aarch64",
@@ -282,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_local_disk_is_no_share_unless_the_operator_has_chosen_it() {
+    fn a_local_disk_counts_as_a_share_only_if_chosen() {
         let points =
             ["/", "/srv", "/var", "/mnt", "/mnt/resource", "/media/ephemeral0", "/data", "/mnt/ssd0"];
         for (point, kind) in points.into_iter().zip(["ext4", "xfs", "tmpfs", "btrfs"].into_iter().cycle()) {

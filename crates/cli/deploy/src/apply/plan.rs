@@ -1,7 +1,6 @@
 //! The plan: a pure function of the folder and the facts.
 //!
-//! Each step assumes that those before it have succeeded. So only the first rests on facts alone, and a run takes only that one before it
-//! observes and plans again. The steps have this order:
+//! Each step assumes that the steps before it have succeeded. So only the first step rests on facts alone, and a run performs only that one before it observes and plans again. The steps have this order:
 //!
 //! 1. Install new certificates on all machines, and then new revocation lists. This needs no quorum.
 //! 2. Start the stopped members together, with the new files and package, or create the cluster.
@@ -18,7 +17,7 @@ use super::{fitness, refusals};
 pub(super) enum Action {
     Certificates,
     Lists,
-    /// Only the list for clients, which cannot cost the quorum.
+    /// Installs only the revocation list for clients, which cannot cost the quorum.
     ClientList,
     /// Installs any package and all files, and starts nothing.
     Prepare,
@@ -26,7 +25,7 @@ pub(super) enum Action {
     Create,
     /// Installs any package and all files, and starts the service unless it runs with them.
     Start,
-    /// The same for a machine that is no member yet.
+    /// Like `Start`, for a machine that is not a member yet.
     Join,
     Authenticate,
     Remove,
@@ -45,7 +44,7 @@ pub(super) enum Action {
 #[derive(Clone, Debug)]
 pub(super) struct Step {
     pub action: Action,
-    /// Empty if it concerns the cluster.
+    /// The machines of the step. Empty if the step concerns the cluster as a whole.
     pub hosts: Hosts,
     pub text: String,
 }
@@ -53,8 +52,8 @@ pub(super) struct Step {
 #[derive(Default)]
 pub(super) struct Plan {
     pub steps: Vec<Step>,
-    /// Why the steps leave a machine unlike the folder. A reason that concerns the cluster has no host.
-    pub left: BTreeMap<String, String>,
+    /// For each machine that will still differ from the folder after all steps, the reason. A reason that concerns the whole cluster has the empty host.
+    pub left_out: BTreeMap<String, String>,
     pub notes: Vec<String>,
     /// The removed machines that are neither disabled nor revoked, and do not respond.
     pub absent: Hosts,
@@ -68,7 +67,7 @@ pub(super) fn plan(goal: &Goal, facts: &Facts) -> Result<Plan, String> {
     refusals::check(goal, facts)?;
     if let Err(why) = refusals::reach(goal, facts) {
         let Some(step) = client_list(goal, facts).filter(|_| !goal.is_files_only) else { return Err(why) };
-        return Ok(Plan { steps: vec![step], left: [(String::new(), why)].into(), ..Plan::default() });
+        return Ok(Plan { steps: vec![step], left_out: [(String::new(), why)].into(), ..Plan::default() });
     }
     let mut planner = Planner::new(goal, facts);
     planner.skip();
@@ -79,7 +78,7 @@ pub(super) fn plan(goal: &Goal, facts: &Facts) -> Result<Plan, String> {
     planner.certificates();
     planner.start();
     if planner.expects_quorum() {
-        // A member that its settings keep from serving would block all that follows.
+        // Voters that are not ready are restarted first, because a member that its old settings keep from serving would block all later steps.
         planner.roll(&Vec::from_iter(planner.voters.difference(&planner.ready).cloned()));
         planner.authenticate();
         planner.change_members();
@@ -92,7 +91,7 @@ pub(super) fn plan(goal: &Goal, facts: &Facts) -> Result<Plan, String> {
         planner.roll(&order);
         planner.finish();
     }
-    // Machines that match the folder need not be healthy.
+    // Machines that match the folder can still be unhealthy, so their problems are noted.
     let problems = BTreeSet::from_iter(facts.servers.values().flatten().flat_map(|server| &server.problems));
     if !problems.is_empty() {
         planner.plan.notes.push(format!(
@@ -110,7 +109,7 @@ pub(super) fn plan(goal: &Goal, facts: &Facts) -> Result<Plan, String> {
     Ok(planner.plan)
 }
 
-/// The step that revokes users, whatever else is impossible.
+/// The step that installs the revocation list for clients. It is possible even when no other step is.
 pub(super) fn client_list(goal: &Goal, facts: &Facts) -> Option<Step> {
     let hosts = goal.admitting_users(facts);
     let text = format!("{}: install the revocation list for clients", listed(&hosts));
@@ -123,16 +122,16 @@ pub(super) fn may_restart(goal: &Goal, facts: &Facts, host: &str) -> bool {
     facts.machine(host).is_some_and(|machine| machine.process.is_none())
         || !planner.voters.contains(host)
         || planner.voters.len() < 3
-        || planner.missing(host).is_none()
+        || planner.why_others_unready(host).is_none()
 }
 
 struct Planner<'a> {
     goal: &'a Goal,
     facts: &'a Facts,
     plan: Plan,
-    /// After the steps so far. Without a quorum, the listed members that may have data.
+    /// The voters after the steps that are planned so far. Without a quorum, this starts as the listed members that may have data.
     voters: Hosts,
-    /// After the steps so far.
+    /// The machines that are ready after the steps that are planned so far.
     ready: Hosts,
 }
 
@@ -147,7 +146,7 @@ impl<'a> Planner<'a> {
         Planner { goal, facts, plan: Plan::default(), voters, ready }
     }
 
-    /// Names the machines that this run cannot change.
+    /// Records the machines that this run cannot change, each with the reason.
     fn skip(&mut self) {
         let Planner { goal, facts, .. } = *self;
         for (host, config) in &goal.configs {
@@ -157,9 +156,9 @@ impl<'a> Planner<'a> {
                 } else {
                     ""
                 };
-                self.leave(host, format!("is skipped: {}{risk}", why.trim_end_matches('.')));
+                self.leave_out(host, format!("is skipped: {}{risk}", why.trim_end_matches('.')));
             } else if let Some(why) = goal.unfit.get(host) {
-                self.leave(host, why.clone());
+                self.leave_out(host, why.clone());
             }
         }
         for host in goal.history.removed.difference(&goal.revoked) {
@@ -180,7 +179,7 @@ impl<'a> Planner<'a> {
                 || config.new_files(&machine.config).next().is_some();
             if differs || config.has_new_lists(&machine.config) || self.goal.new_package(machine).is_some() {
                 match machine.process {
-                    Some(_) => self.leave(
+                    Some(_) => self.leave_out(
                         host,
                         "is running, but --files-only changes only stopped machines. Stop cairn.service \
                          there first"
@@ -192,7 +191,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// These need no quorum.
+    /// Plans the installation of new certificates and revocation lists, which needs no quorum.
     fn certificates(&mut self) {
         let mut outdated = Vec::new();
         for (host, config, machine) in
@@ -228,7 +227,7 @@ impl<'a> Planner<'a> {
                 "install the files, and create an empty cluster",
             );
         }
-        // No member can have a quorum that this run does not see.
+        // The cluster is known to be down if every member either responds without a quorum, or is seen to be stopped or starting.
         let is_down = facts.quorum().is_none()
             && goal.members().all(|host| {
                 let is_waiting =
@@ -247,7 +246,7 @@ impl<'a> Planner<'a> {
         }
         let unknown =
             goal.standbys.iter().find(|host| facts.machine(host).is_none() && !goal.revoked.contains(*host));
-        let doubt = match unknown {
+        let risk = match unknown {
             _ if facts.quorum().is_some() => None,
             Some(standby) => Some(format!(
                 "stays stopped, since the standby {standby} is unreachable and may have been promoted. If \
@@ -259,8 +258,8 @@ impl<'a> Planner<'a> {
                     .to_owned()
             }),
         };
-        match doubt {
-            Some(doubt) => stopped.iter().for_each(|host| self.leave(host, doubt.clone())),
+        match risk {
+            Some(risk) => stopped.iter().for_each(|host| self.leave_out(host, risk.clone())),
             None if stopped.is_empty() => {}
             None => self.add(Action::Start, stopped, "install the files, and start with the existing data"),
         }
@@ -286,7 +285,7 @@ impl<'a> Planner<'a> {
             return true;
         }
         for host in self.goal.members() {
-            self.leave(host, format!("is not ready: {}", facts.trouble(host)));
+            self.leave_out(host, format!("is not ready: {}", facts.why_not_ready(host)));
         }
         self.plan.notes.push(
             "No reachable member has a quorum. Check that this machine can connect to port 2379 of the \
@@ -321,7 +320,7 @@ impl<'a> Planner<'a> {
                 _ if self.has(host, &[Action::Create, Action::Start]) => _ = self.voters.insert(host.clone()),
                 (Data::Member, _, true) => {}
                 (Data::None, false, true) if !goal.overwrite.contains(host) => {
-                    self.leave(
+                    self.leave_out(
                         host,
                         format!(
                             "is a member without data. Mount its data disk. If the data is lost, pass \
@@ -335,7 +334,7 @@ impl<'a> Planner<'a> {
                 (Data::None, ..) => new.push(host),
                 (Data::Member, true, _) if self.may_be_member(host) => new.push(host),
                 (Data::Replica, true, _) if self.ready.contains(host) => new.push(host),
-                _ => self.leave(
+                _ => self.leave_out(
                     host,
                     format!("has data that belongs to no current member of the cluster. {MOVE_ASIDE}"),
                 ),
@@ -346,17 +345,17 @@ impl<'a> Planner<'a> {
             let is_safe = facts.could_elect(&others, |other| self.ready.contains(other));
             self.remove(
                 host,
-                self.missing(host).filter(|_| !is_safe),
+                self.why_others_unready(host).filter(|_| !is_safe),
                 "remove the member, which does not serve",
             );
         }
-        // A cluster accepts one learner at a time.
+        // A machine that is already joining goes first, because a cluster accepts one learner at a time.
         new.sort_by_key(|host| !self.may_be_member(host));
         for host in new {
-            match self.missing(host) {
-                Some(why) => self.leave(host, format!("cannot join while {why}")),
+            match self.why_others_unready(host) {
+                Some(why) => self.leave_out(host, format!("cannot join while {why}")),
                 None if !goal.members().any(|other| other != host && self.voters.contains(other)) => {
-                    self.leave(
+                    self.leave_out(
                         host,
                         "cannot join, since the cluster folder lists none of the current members. Keep one \
                          current member among the hosts of `cairn init` until the new members have joined"
@@ -374,7 +373,7 @@ impl<'a> Planner<'a> {
                 .members()
                 .find(|other| !self.voters.contains(*other))
                 .map(|other| format!("{other} has not joined"));
-            self.remove(host, absent.or(self.missing(host)), "remove the member");
+            self.remove(host, absent.or(self.why_others_unready(host)), "remove the member");
         }
         for host in &goal.history.removed {
             match facts.machine(host) {
@@ -382,7 +381,7 @@ impl<'a> Planner<'a> {
                 Some(machine) if goal.owns(machine) && (machine.is_enabled || machine.process.is_some()) => {
                     self.add(Action::Disable, [host], "stop and disable the service, and keep the data");
                 }
-                None if facts.server(host).is_some() => self.leave(
+                None if facts.server(host).is_some() => self.leave_out(
                     host,
                     "was removed from the cluster folder and is still running, but SSH does not reach it. \
                      Run `sudo systemctl disable --now cairn` there"
@@ -393,7 +392,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// An unreachable machine keeps its certificates. It may be in a lost region, and needs them to learn of a promotion.
+    /// Plans the revocation of the removed machines that are stopped. An unreachable machine keeps its certificates: it may be in a lost region, and needs them to learn of a promotion.
     fn revoke(&mut self) {
         let Planner { goal, facts, .. } = *self;
         let is_stopped = |host: &&String| {
@@ -408,9 +407,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn remove(&mut self, host: &String, obstacle: Option<String>, text: &str) {
-        match obstacle {
-            Some(why) => self.leave(host, format!("cannot be removed while {why}")),
+    fn remove(&mut self, host: &String, blocker: Option<String>, text: &str) {
+        match blocker {
+            Some(why) => self.leave_out(host, format!("cannot be removed while {why}")),
             None => {
                 self.voters.remove(host);
                 self.add(Action::Remove, [host], text);
@@ -423,7 +422,7 @@ impl<'a> Planner<'a> {
         for (host, _, machine) in goal.reached(self.facts).filter(|(host, ..)| goal.standbys.contains(*host))
         {
             if matches!(machine.data, Data::Member | Data::Outdated) {
-                self.leave(
+                self.leave_out(
                     host,
                     format!(
                         "has the data of a former member, but is listed as a standby. That data may have \
@@ -438,7 +437,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Restarts one at a time: all for the package first, since an older release may not know the new settings.
+    /// Plans rolling restarts in this order. All machines are first restarted for the package, and only then for the settings, since an older release may not know the new settings.
     fn roll(&mut self, order: &[String]) {
         let Planner { goal, facts, .. } = *self;
         for (action, host) in [Action::Upgrade, Action::Restart]
@@ -446,7 +445,7 @@ impl<'a> Planner<'a> {
             .flat_map(|action| order.iter().map(move |host| (action, host)))
         {
             let is_done = self.has(host, &[Action::Create, Action::Start, Action::Join, action])
-                || self.plan.left.contains_key(host);
+                || self.plan.left_out.contains_key(host);
             let is_listed = |machine: &&Machine| {
                 goal.configs.contains_key(host) && machine.process.is_some() && machine.data != Data::None
             };
@@ -462,15 +461,15 @@ impl<'a> Planner<'a> {
                 _ => continue,
             };
             if self.voters.contains(host) {
-                if let Some(why) = self.missing(host) {
-                    // One that is not ready gets a second turn, after the removal of dead members.
+                if let Some(why) = self.why_others_unready(host) {
+                    // A voter that is not ready is not given up here, because it gets a second turn after the removal of dead members.
                     if self.ready.contains(host) {
-                        self.leave(host, format!("cannot restart while {why}"));
+                        self.leave_out(host, format!("cannot restart while {why}"));
                     }
                     continue;
                 }
                 if self.voters.len() < 3 && goal.members().count() >= 3 && self.ready.contains(host) {
-                    self.leave(
+                    self.leave_out(
                         host,
                         "is not restarted until a third member has joined, since the cluster would lose its \
                          quorum"
@@ -497,11 +496,11 @@ impl<'a> Planner<'a> {
     fn finish(&mut self) {
         for (host, config, machine) in self.goal.reached(self.facts) {
             let is_written = self.has(host, &[Action::Start, Action::Join, Action::Restart])
-                || self.plan.left.contains_key(host);
+                || self.plan.left_out.contains_key(host);
             let has_others =
                 config.new_files(&machine.config).count() > config.new_certificates(&machine.config).len();
             if !self.ready.contains(host) {
-                self.leave(host, format!("is not ready: {}", self.facts.trouble(host)));
+                self.leave_out(host, format!("is not ready: {}", self.facts.why_not_ready(host)));
             } else if self.has(host, &[Action::Create]) {
                 self.add(Action::Files, [host], "set ETCD_INITIAL_CLUSTER_STATE=existing, without a restart");
             } else if !is_written && (has_others || config.variables != machine.config.variables) {
@@ -521,8 +520,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Why the other voters are not all ready and connected.
-    fn missing(&self, host: &str) -> Option<String> {
+    /// If the voters other than `host` are not all ready and connected, returns the reason.
+    fn why_others_unready(&self, host: &str) -> Option<String> {
         let others = || self.voters.iter().filter(|other| *other != host);
         if let Some(other) = others().find(|other| !self.ready.contains(*other)) {
             return Some(format!(
@@ -574,29 +573,29 @@ impl<'a> Planner<'a> {
         self.plan.steps.push(Step { action, hosts, text });
     }
 
-    fn leave(&mut self, host: &str, why: String) {
-        self.plan.left.entry(host.to_owned()).or_insert(format!("{host} {why}"));
+    fn leave_out(&mut self, host: &str, why: String) {
+        self.plan.left_out.entry(host.to_owned()).or_insert(format!("{host} {why}"));
     }
 }
 
 impl Action {
-    /// A machine that is copying the data with the right settings is left to finish.
+    /// Whether this action starts or restarts the service on a machine. A service that already runs with the right settings is left alone, because it may be copying the cluster's data.
     pub(super) fn restarts(self, goal: &Goal, host: &str, machine: &Machine) -> bool {
         self.starts()
             && (self == Action::Create || machine.process.is_none() || goal.needs_restart(host, machine))
     }
 
-    /// Whether it only replaces files that a running server reloads.
+    /// Whether the action only replaces files that a running server reloads.
     pub(super) fn is_reloaded(self) -> bool {
         matches!(self, Action::Certificates | Action::Lists | Action::ClientList)
     }
 
-    /// Whether it takes access away, or prepares that. Such a step needs no package, and follows the failure of another machine.
+    /// Whether the action withdraws access, or prepares that. Such a step needs no package, and is performed even after another machine has failed.
     pub(super) fn withdraws(self) -> bool {
         self.is_reloaded() || matches!(self, Action::Remove | Action::Disable)
     }
 
-    /// Whether its machines must be ready afterwards.
+    /// Whether the action's machines must be ready afterwards.
     pub(super) fn starts(self) -> bool {
         matches!(self, Action::Create | Action::Start | Action::Join | Action::Upgrade | Action::Restart)
     }

@@ -1,4 +1,4 @@
-//! The facts with which `apply` takes no step, or only the one that revokes a user.
+//! The conditions under which `apply` refuses to run. [`check`] forbids all steps. [`reach`] still allows the step that revokes users.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ const ABANDONED: &str = ". The creation of that cluster has not finished. To aba
                          machine: sudo systemctl disable --now cairn && \
                          sudo mv -T --backup=numbered /etc/cairn /etc/cairn-old";
 
-/// An error has a line for each machine, or one for the cluster.
+/// Checks each machine, and then the cluster. An error has a line for each refused machine, or one line for the cluster.
 pub(super) fn check(goal: &Goal, facts: &Facts) -> Result<(), String> {
     let lines = Vec::from_iter(goal.reached(facts).filter_map(|(host, config, machine)| {
         let result = ownership(goal, host, config, machine)
@@ -44,7 +44,7 @@ pub(super) fn is_empty(goal: &Goal, facts: &Facts) -> bool {
         && !facts.machines.values().flatten().any(|machine| goal.owns(machine) && machine.data != Data::None)
 }
 
-/// Only what this folder has written is overwritten.
+/// Refuses a machine of another cluster, and a machine with files or settings that this folder has not written, so that no outside change is overwritten.
 fn ownership(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Result<(), String> {
     let installed = &machine.config;
     let is_abandoned = value(&installed.variables, STATE) == "new"
@@ -74,6 +74,7 @@ fn ownership(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Res
         return Ok(());
     }
     let is_written = |digest: &String| goal.history.written.get(host).is_some_and(|all| all.contains(digest));
+    // Until all machines have matched the folder once, a certificate or key from one of the folder's CAs counts as written by it. `ISSUED[2..6]` has the two files for clients, and then the two for peers.
     let is_adopted = |name: &str| {
         let is_ours =
             |at: usize| installed.tls[at].issuer.as_ref().is_some_and(|ca| config.tls[at].cas.contains(ca));
@@ -107,7 +108,7 @@ fn ownership(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Res
     Ok(())
 }
 
-/// A member with data gets no new backup location at which its backups would fail. `fitness` decides about empty machines.
+/// Refuses to give a member with data a new backup location that is not mounted. For empty machines, `fitness` decides that.
 fn backups(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Result<(), String> {
     let is_new = value(&machine.environment(config), BACKUP_URL) != value(&machine.current(), BACKUP_URL);
     let is_member = machine.data != Data::None && !goal.standbys.contains(host);
@@ -115,7 +116,7 @@ fn backups(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Resul
     Ok(())
 }
 
-/// The service is what runs, and its new settings neither force a cluster, nor lose sight of the data, nor stop the writes.
+/// Refuses a server that runs outside of the service or has settings elsewhere. Also refuses new settings that would force a new cluster, lose track of the data or the backup key, or stop all writes.
 fn settings(facts: &Facts, host: &str, config: &Config, machine: &Machine) -> Result<(), String> {
     refuse_if!(
         machine.process.is_none() && facts.server(host).is_some(),
@@ -163,7 +164,7 @@ fn settings(facts: &Facts, host: &str, config: &Config, machine: &Machine) -> Re
              cluster folder"
         );
     }
-    // One member with too small a quota stops all writes.
+    // One member with too small a quota stops all writes, so the new quota must cover the bytes in use.
     let least =
         facts.serving().map(|(_, server)| server.bytes_in_use.min(server.quota)).min().unwrap_or_default();
     refuse_if!(
@@ -196,7 +197,7 @@ pub(super) fn installation(goal: &Goal, machine: &Machine) -> Result<(), String>
     Ok(())
 }
 
-/// Any two machines accept each other at every step.
+/// Refuses certificates and cluster secrets with which two machines would reject each other at some step of the change.
 fn trust(config: &Config, machine: &Machine) -> Result<(), String> {
     refuse_if!(
         config.tls.iter().any(|tls| tls.issuer.is_none() || tls.has_expired),
@@ -241,7 +242,7 @@ fn is_rotating(config: &Config, machine: &Machine) -> bool {
         && (old != new || pairs.any(|(new, old)| new.cas != old.cas || new.issuer != old.issuer))
 }
 
-/// There is one cluster, and the folder describes it.
+/// Refuses to run unless there is only one cluster, it is not fenced by a promotion, and the folder describes its members.
 fn cluster(goal: &Goal, facts: &Facts) -> Result<(), String> {
     for (host, server) in facts.serving() {
         for (other, second) in facts.serving() {
@@ -280,8 +281,7 @@ fn cluster(goal: &Goal, facts: &Facts) -> Result<(), String> {
     Ok(())
 }
 
-/// This run has locked a majority, and can do without the machines that it cannot change. An error gives the
-/// reason for each of those machines.
+/// Refuses to run unless SSH reaches a majority of the voters, and the change is safe without the unreachable machines. An error also gives the reason why each of those is unreachable.
 pub(super) fn reach(goal: &Goal, facts: &Facts) -> Result<(), String> {
     let creates =
         || if is_empty(goal, facts) && !goal.is_files_only { creation(goal, facts) } else { Ok(()) };
@@ -332,7 +332,7 @@ fn quorum(goal: &Goal, facts: &Facts) -> Result<(), String> {
     Ok(())
 }
 
-/// An empty cluster needs proof that there was none.
+/// Refuses to create an empty cluster unless `--create` is given, and all machines prove that no cluster has run before.
 fn creation(goal: &Goal, facts: &Facts) -> Result<(), String> {
     let unknown = listed(
         goal.configs

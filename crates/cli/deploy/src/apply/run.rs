@@ -1,4 +1,4 @@
-//! Carries out an approved plan. It observes before each step, and checks the result after it.
+//! Carries out an approved plan. A run observes the machines before each step, and checks the result after it.
 
 mod failures;
 
@@ -9,7 +9,7 @@ use super::facts::{Facts, Goal, Hosts, listed};
 use super::plan::{Action, Plan, Step, may_restart, plan};
 use super::refusals::is_empty;
 
-/// How long a machine must be ready before the next is disturbed.
+/// How long a started machine must stay ready before the run continues with the next one.
 const PROBATION: Duration = Duration::from_secs(10);
 /// How long the facts may contradict the plan, as they do during an election.
 const SETTLING: Duration = Duration::from_secs(30);
@@ -26,13 +26,13 @@ pub(super) enum Milestone {
     Finished,
 }
 
-/// The machines, the cluster and the folder, or the model's.
+/// Everything that a run observes and changes: the machines, the cluster and the folder. Tests implement it with a model.
 pub(super) trait World {
-    /// Fails if a machine's session is lost, and with it the lock.
+    /// Observes all machines. Fails if the SSH session to a machine is lost, because the machine's lock is then lost too.
     fn observe(&mut self) -> Result<Facts, String>;
-    /// Copies their packages to these machines.
+    /// Copies to each of these machines the package that it needs.
     fn upload(&mut self, hosts: &Hosts, facts: &Facts) -> Result<(), String>;
-    /// `host` is empty for an action on the cluster. Changes nothing if any lock is lost.
+    /// Performs an action on `host`, which is empty for an action on the whole cluster. Changes nothing if the lock of any machine is lost.
     fn perform(&mut self, action: Action, host: &str, facts: &Facts) -> Result<(), String>;
     /// Puts back the files that [`Action::Restart`] has replaced.
     fn put_back(&mut self, host: &str, restarts: bool) -> Result<(), String>;
@@ -44,7 +44,7 @@ pub(super) trait World {
     fn now(&self) -> Duration;
 }
 
-/// Returns the final plan, which has no steps. Each approved step is taken at most once.
+/// Runs until no step is left, and returns the final, empty plan. Each approved step is performed at most once.
 pub(super) fn run(
     world: &mut dyn World,
     goal: &Goal,
@@ -56,7 +56,7 @@ pub(super) fn run(
     let (mut is_recorded, mut is_creating) = (goal.exists, goal.history.is_creating);
     loop {
         let facts = world.observe()?;
-        let mut plan = match plan(goal, &facts).and_then(|plan| within(plan, &taken, approved)) {
+        let mut plan = match plan(goal, &facts).and_then(|plan| require_approved(plan, &taken, approved)) {
             Ok(plan) => plan,
             Err(why) if world.now() > since + SETTLING => return Err(why),
             Err(_) => {
@@ -108,21 +108,21 @@ pub(super) fn run(
         } else if step.action.withdraws() {
             failures::withdraw(world, goal, &step, &facts, approved, &taken, timeout)?;
         } else {
-            take(world, goal, &step, &facts, timeout)?;
+            perform_step(world, goal, &step, &facts, timeout)?;
         }
         since = world.now();
     }
 }
 
-/// Whether the command succeeds, from its last plan and what the folder then records.
+/// The result of the command. It fails if the final plan leaves a machine out, or if the folder records an unfinished creation.
 pub(super) fn outcome(plan: &Plan, is_creating: bool) -> Result<(), String> {
     let lines =
-        Vec::from_iter(plan.left.values().map(String::as_str).chain(is_creating.then_some(UNFINISHED)));
+        Vec::from_iter(plan.left_out.values().map(String::as_str).chain(is_creating.then_some(UNFINISHED)));
     if lines.is_empty() { Ok(()) } else { Err(lines.join("\n")) }
 }
 
 fn covers(approved: &Step, step: &Step) -> bool {
-    // A machine that was to be started may have come up by itself, with its earlier files.
+    // An approved start also covers the steps for a running machine, because the machine may have come up by itself, with its earlier files.
     let is_part = matches!(approved.action, Action::Start | Action::Join)
         && matches!(
             step.action,
@@ -132,19 +132,19 @@ fn covers(approved: &Step, step: &Step) -> bool {
     (approved.action == step.action || is_part) && approved.hosts.is_superset(&step.hosts)
 }
 
-/// Fails if a plan has an obstacle, or begins with a step, that the operator has not seen.
-fn within(plan: Plan, taken: &[Step], approved: &Plan) -> Result<Plan, String> {
+/// Fails if a new plan leaves out a machine, or begins with a step, that the operator has not approved.
+fn require_approved(plan: Plan, taken: &[Step], approved: &Plan) -> Result<Plan, String> {
     let new = Vec::from_iter(
-        plan.left.iter().filter(|(host, _)| !approved.left.contains_key(*host)).map(|(_, why)| why.as_str()),
+        plan.left_out.iter().filter(|(host, _)| !approved.left_out.contains_key(*host)).map(|(_, why)| why.as_str()),
     );
     if !new.is_empty() {
         return Err(new.join("\n"));
     }
-    plan.steps.first().and_then(|step| departure(step, taken, approved)).map_or(Ok(plan), Err)
+    plan.steps.first().and_then(|step| why_not_approved(step, taken, approved)).map_or(Ok(plan), Err)
 }
 
-/// Why a step is not one of the approved ones that remain.
-fn departure(step: &Step, taken: &[Step], approved: &Plan) -> Option<String> {
+/// If a step was not approved, or was already performed, returns the error message for it.
+fn why_not_approved(step: &Step, taken: &[Step], approved: &Plan) -> Option<String> {
     if taken.iter().any(|one| one.action == step.action && one.hosts.is_superset(&step.hosts)) {
         Some(format!("a step that was already done is needed again: {}", step.text))
     } else if !approved.steps.iter().any(|one| covers(one, step)) {
@@ -154,7 +154,7 @@ fn departure(step: &Step, taken: &[Step], approved: &Plan) -> Option<String> {
     }
 }
 
-fn take(
+fn perform_step(
     world: &mut dyn World,
     goal: &Goal,
     step: &Step,
@@ -199,7 +199,7 @@ fn verify(world: &mut dyn World, step: &Step, before: &Facts, timeout: Duration)
     if !starts && !step.action.is_reloaded() {
         return Ok(());
     }
-    let is_well = |facts: &Facts, host: &str| match starts {
+    let is_healthy = |facts: &Facts, host: &str| match starts {
         true => facts.is_ready(host),
         false => facts.server(host).is_some() || before.server(host).is_none(),
     };
@@ -229,7 +229,7 @@ fn verify(world: &mut dyn World, step: &Step, before: &Facts, timeout: Duration)
                 listed(new.alarms.difference(&old.alarms))
             ));
         }
-        match step.hosts.iter().find(|host| !is_well(&facts, host)) {
+        match step.hosts.iter().find(|host| !is_healthy(&facts, host)) {
             None if !starts
                 || step.action == Action::Create
                 || now >= *ready_since.get_or_insert(now) + PROBATION =>
@@ -241,7 +241,7 @@ fn verify(world: &mut dyn World, step: &Step, before: &Facts, timeout: Duration)
                 let why = format!(
                     "{host} is not ready after {} s: {}",
                     (now - began).as_secs(),
-                    facts.trouble(host)
+                    facts.why_not_ready(host)
                 );
                 if now > began + timeout {
                     return Err(why);

@@ -1,7 +1,6 @@
-//! Compares the settings and files of a machine with those of the folder, although the machine prints no secret.
+//! Compares the settings and files of a machine with those of the folder, although the machine never prints a secret.
 //!
-//! `remote/sealed.sh` prints a digest of each, with a key that is new for each run and travels only to the machine. It also prints the
-//! few values that are known to be harmless. A digest is replaced here by the value that has it, or else stands in for that value.
+//! `remote/sealed.sh` *seals* each variable and file: it prints only a keyed digest, with a key that is new for each run and travels only to the machine. It also prints the few values that are known to be harmless. [`Seal::open`] replaces each digest by the known value that has this digest. A digest that matches no known value stays, as a placeholder for the value.
 
 use std::collections::BTreeMap;
 
@@ -22,9 +21,9 @@ pub(super) struct Seal {
 /// The parts of a machine's facts that could be secret.
 #[derive(Default)]
 pub(super) struct Report {
-    /// From `cairn.env`.
+    /// The variables in `cairn.env`.
     pub file: Variables,
-    pub around: [Variables; 2],
+    pub unit_variables: [Variables; 2],
     pub process: Variables,
     pub digests: BTreeMap<String, String>,
     pub settings: String,
@@ -89,7 +88,7 @@ impl Seal {
         let files = names.split_terminator('\0').enumerate();
         Report {
             file: variables("file"),
-            around: ["before", "after"].map(variables),
+            unit_variables: ["before", "after"].map(variables),
             process: variables("process"),
             digests: files
                 .filter_map(|(at, name)| Some((name.to_owned(), plain(&format!("content.{at}"))?)))
@@ -134,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_reads_settings_as_the_folder_does_and_prints_no_secret() {
+    fn the_remote_script_parses_settings_alike_and_prints_no_secret() {
         let starts = ["A", " B_1\t", "export C", "#D", "ETCD_JOIN", "ETCD_BACKUP_URL", SECRET];
         let pieces = [
             "-sesame", "'", "\"", "\\", "\n", "\r", " ", "\t", "#", "$", "`", "Ё", "=", ",", "*", "[", ":",
@@ -155,19 +154,19 @@ mod tests {
     }
 
     #[test]
-    fn what_the_folder_lacks_has_a_stand_in_that_is_new_for_each_run() {
+    fn unknown_values_get_a_new_placeholder_in_each_run() {
         let text = "ETCD_CLUSTER_SECRET='sesame1, sesame2'\nKEY=sesame\nEMPTY=\nETCD_BACKUP_URL=s3://a:sesame@b\nFILE=/etc/cairn/c";
         let [(one, printed), (other, _)] =
             [(); 2].map(|()| report("sh", text, variables("ETCD_CLUSTER_SECRET=sesame3,sesame2")));
         assert!(!printed.contains("sesame") && !printed.contains(&digest(b"sesame")), "{printed}");
-        assert!(one.file == one.process && one.file["KEY"] == one.around[0]["KEY"]);
+        assert!(one.file == one.process && one.file["KEY"] == one.unit_variables[0]["KEY"]);
         assert!(one.file["KEY"] != other.file["KEY"] && one.digests["a 'key"] != other.digests["a 'key"]);
         assert_eq!(
             Vec::from_iter(secrets(&one.file[SECRET]).map(|secret| secret == "sesame2")),
             [false, true]
         );
         assert_eq!(
-            [&one.file["EMPTY"], &one.file["FILE"], &one.around[0]["ETCD_WAL_DIR"]],
+            [&one.file["EMPTY"], &one.file["FILE"], &one.unit_variables[0]["ETCD_WAL_DIR"]],
             ["", "/etc/cairn/c", "/b \"c"]
         );
     }

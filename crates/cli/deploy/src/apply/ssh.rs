@@ -1,9 +1,8 @@
 //! A root shell on a machine, through the system's `ssh`.
 //!
-//! The command line of `ssh` is constant. Passwords, files and arguments travel on its standard input, each once the other side has asked
-//! for it, so none appears in a process list or in sudo's log.
+//! The command line of `ssh` is constant. Passwords, files and arguments travel on its standard input, each only after the remote side has requested it, so none appears in a process list or in sudo's log.
 //!
-//! The shell holds the machine's lock, and ends when it hears nothing for a while. A thread keeps it alive between the calls.
+//! The remote shell holds the machine's lock, and exits if it receives nothing for 45 seconds. A thread sends keep-alives between the calls. The shell ends each response with one of the [`MARKS`].
 
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -13,13 +12,14 @@ use std::time::Duration;
 
 use tty::shell::portable;
 
-/// Every login shell reads this alike.
+/// The remote command: it starts a root shell, through sudo if needed. Every login shell parses this quoting in the same way.
 const LOGIN: &str = r#"exec sh -c '[ "$(id -u)" = 0 ] || set -- sudo -S -p @"password"@; exec "$@" sh -c "printf @%s@ ok; exec sh" 2>&1'"#;
+/// What the remote side prints at the end of a response, or to request sudo's password.
 const MARKS: [&str; 3] = ["@ok@", "@failed@", "@password@"];
-/// The longest silence of a command. `ssh` notices a dead machine sooner.
-const PATIENCE: Duration = Duration::from_secs(300);
-/// A ninth of the silence after which the shell ends.
-const HEARTBEAT: Duration = Duration::from_secs(5);
+/// How long a remote command may run without any output. `ssh` notices a dead machine sooner.
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(300);
+/// How often a keep-alive is sent. The remote shell exits after nine are missed.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const SCRIPT: &str = concat!(
     include_str!("remote/session.sh"),
     include_str!("remote/sealed.sh"),
@@ -27,25 +27,28 @@ const SCRIPT: &str = concat!(
     include_str!("remote/changes.sh"),
 );
 
+/// An open session, or the reason why the machine cannot be used.
+pub(super) type SessionAttempt = Result<Session, String>;
+
 pub(super) struct Session {
     ssh: Child,
-    /// It is locked for a whole exchange, so that no heartbeat gets into an upload.
+    /// The mutex is held for a whole request and its response, so that no keep-alive gets into the middle of an upload.
     pipes: Arc<Mutex<Pipes>>,
 }
 
 struct Pipes {
-    /// None once the session is lost.
+    /// The standard input of `ssh`; `None` once the session is lost.
     input: Option<ChildStdin>,
     output: Receiver<Vec<u8>>,
 }
 
 impl Session {
-    /// The inner error means that the machine cannot be used. The outer one ends the run, since more attempts could lock the account.
+    /// Opens a root shell on `host`, and prompts for sudo's password if `password` has none that works. An unreachable machine gives `Ok` with a failed attempt. An `Err`, as for a refused password, ends the whole run, since more attempts could lock the account.
     pub(super) fn open(
         host: &str,
         user: &str,
         password: &mut Option<String>,
-    ) -> Result<Result<Session, String>, String> {
+    ) -> Result<SessionAttempt, String> {
         let session = Session::spawn(host, user).map_err(|error| format!("cannot run ssh: {error}"))?;
         let mut is_rejected = false;
         loop {
@@ -83,7 +86,7 @@ impl Session {
                 "-oConnectTimeout=10",
                 "-oServerAliveInterval=5",
                 "-oServerAliveCountMax=6",
-                // OpenSSH before 7.6 lacks the next option. A narrower pattern would replace the one in the user's configuration.
+                // OpenSSH before 7.6 lacks the option RemoteCommand, and must ignore it. A narrower pattern than `*` would replace the IgnoreUnknown in the user's configuration.
                 "-oIgnoreUnknown=*",
                 "-oRemoteCommand=none",
             ])
@@ -103,12 +106,13 @@ impl Session {
         Ok(Session { pipes: Arc::new(Mutex::new(Pipes { input: ssh.stdin.take(), output })), ssh })
     }
 
-    fn begin(self) -> Result<Session, String> {
+    /// Sends the scripts to the remote shell, and starts the thread for keep-alives.
+    fn begin(self) -> SessionAttempt {
         self.pipes().send(SCRIPT.as_bytes())?;
         let pipes = Arc::downgrade(&self.pipes);
         std::thread::spawn(move || {
             while pipes.upgrade().is_some_and(|pipes| locked(&pipes).send(b"beat\n").is_ok()) {
-                std::thread::sleep(HEARTBEAT);
+                std::thread::sleep(KEEP_ALIVE_INTERVAL);
             }
         });
         Ok(self)
@@ -126,7 +130,7 @@ impl Session {
         self.pipes().exchange(format!("call {}\n", portable(&Vec::from_iter(lines).join("\n"))).as_bytes())
     }
 
-    /// Holds the machine's lock until the session ends.
+    /// Acquires the machine's lock, which is held until the session ends.
     pub(super) fn lock(&mut self) -> Result<String, String> {
         self.pipes().exchange(b"lock\n")
     }
@@ -153,7 +157,7 @@ impl Pipes {
             Ok(("@ok@", output)) => Ok(output),
             Ok((_, output)) => Err(output),
             Err(why) => {
-                // A late response must not pass for that of the next call.
+                // The session is given up, because a late response would be mistaken for the response to the next call.
                 self.input = None;
                 Err(format!("the SSH session is lost: {why}"))
             }
@@ -168,11 +172,11 @@ impl Pipes {
             .map_err(|error| go_compat::system_words(&error))
     }
 
-    /// The next mark, and the text before it.
+    /// Reads output up to the next of the [`MARKS`]. Returns that mark, and the text before it.
     fn receive(&mut self) -> Result<(&'static str, String), String> {
         let mut text = String::new();
         loop {
-            match self.output.recv_timeout(PATIENCE) {
+            match self.output.recv_timeout(OUTPUT_TIMEOUT) {
                 Ok(bytes) => text.extend(
                     String::from_utf8_lossy(&bytes).chars().filter(|c| *c == '\n' || !c.is_control()),
                 ),
@@ -191,7 +195,7 @@ impl Pipes {
 }
 
 impl Drop for Session {
-    /// Lets the shell release the lock before the next run asks for it.
+    /// Closes the shell's input and waits briefly, so that the shell releases the lock before the next run requests it.
     fn drop(&mut self) {
         let mut pipes = locked(&self.pipes);
         pipes.input = None;

@@ -1,7 +1,6 @@
 //! The record of all certificates that the CAs of a folder have issued, and their revocation lists.
 //!
-//! A certificate is recorded before it is written, and no entry is ever removed. Reading the record also takes in the certificates and
-//! lists that lie in the folder, so a list never gets shorter, even if the record is lost or an earlier release has run.
+//! A certificate is recorded before it is written, and no entry is ever removed. Reading the record also imports the certificates and lists that are in the folder. So a list never gets shorter, even if the record is lost or an earlier release has run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -14,12 +13,12 @@ use tls::{Holder, Issued, Serial, Signer};
 use crate::files::{PUBLIC, entries, read, write};
 
 const FILE: &str = "issued.json";
-/// One holder for each of the two CAs.
+/// The two CAs. Each is represented by a certificate `Holder` that it signs for, from which the name of its files follows.
 const CAS: [Holder<'static>; 2] = [Holder::Server(&[]), Holder::Peer(&[])];
 /// Every machine's certificate has these names.
 pub(crate) const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// Whom a certificate was issued to.
+/// The user or machine that a certificate was issued to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Owner {
@@ -45,9 +44,9 @@ pub(crate) struct Entry {
     pub serial: String,
     pub owners: Vec<Owner>,
     pub expires: i64,
-    /// The name of its CA's files: `ca` or `peer-ca`.
+    /// The name of the issuing CA's files: `ca` or `peer-ca`.
     pub ca: String,
-    /// The serial number of that CA.
+    /// The serial number of the issuing CA.
     issuer: String,
 }
 
@@ -57,16 +56,16 @@ struct Stored {
     certificates: Vec<Entry>,
     /// The time of each revocation, by the name of the CA's files and the serial number.
     revoked: BTreeMap<String, BTreeMap<String, i64>>,
-    /// The CAs whose list the folder has had, by the name of their files.
+    /// The CAs for which the folder has had a revocation list, by the name of their files.
     lists: BTreeSet<String>,
-    /// The serial numbers of the CAs that have signed without this record.
+    /// The serial numbers of the CAs that have signed certificates that were not recorded.
     incomplete: BTreeSet<String>,
     /// The machines that were revoked only because they had left the cluster.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     retired: BTreeSet<String>,
 }
 
-/// The record of one folder, which is locked meanwhile.
+/// The record of one folder. The folder is locked as long as this value exists.
 pub(crate) struct Record {
     certs: PathBuf,
     stored: Stored,
@@ -74,9 +73,9 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// Reads the record of the CAs in `certs`, and changes no file. `machines` are the folders of `cairn init`.
+    /// Reads the record of the CAs in `certs`, and changes no file. `machines` are the machines' directories in the cluster folder.
     pub(crate) fn open(certs: &Path, machines: &[PathBuf]) -> Result<Record, String> {
-        // NFS cannot lock a folder.
+        // A failure to lock is ignored, because NFS cannot lock a directory.
         let _lock = File::open(certs).ok().filter(|folder| folder.lock().is_ok());
         let mut record = Record { certs: certs.to_owned(), stored: Stored::default(), _lock };
         let file = certs.join(FILE);
@@ -88,19 +87,19 @@ impl Record {
             record.stored.incomplete = record.trusted();
         }
         for folder in machines.iter().map(PathBuf::as_path).chain([certs]) {
-            record.take_in(folder);
+            record.import_directory(folder);
         }
         Ok(record)
     }
 
-    fn take_in(&mut self, folder: &Path) {
+    fn import_directory(&mut self, folder: &Path) {
         for file in entries(folder).filter(|file| file.extension().is_some_and(|suffix| suffix == "crt")) {
             for found in Issued::in_file(&file) {
                 let issuer = self.add(&found, owners_in(&found));
                 self.stored.incomplete.extend(issuer);
             }
         }
-        for (ca, _) in CAS.map(|holder| holder.authority()) {
+        for (ca, _) in CAS.map(|holder| holder.ca_names()) {
             let list = folder.join(format!("{ca}.crl"));
             match Serial::revoked_by(&list) {
                 Ok(serials) => {
@@ -118,7 +117,7 @@ impl Record {
         }
     }
 
-    /// Adds a certificate of one of the CAs unless it is known, and then returns its issuer.
+    /// Records a certificate that one of the CAs has signed. Returns the issuer's serial number, or `None` if the certificate was already recorded or has another issuer.
     fn add(&mut self, certificate: &Issued, owners: Vec<Owner>) -> Option<String> {
         let serial = certificate.serial().to_string();
         if self.stored.certificates.iter().any(|entry| entry.serial == serial) {
@@ -140,14 +139,14 @@ impl Record {
         replace: bool,
     ) -> Result<Vec<PathBuf>, tls::Error> {
         let earlier = Issued::in_file(&dir.join(format!("{name}.crt")));
-        let is_revoked = |one: &Issued| self.is_listed(holder.authority().0, &one.serial().to_string());
+        let is_revoked = |one: &Issued| self.is_listed(holder.ca_names().0, &one.serial().to_string());
         signer.issue(dir, name, holder, replace || earlier.first().is_some_and(is_revoked), |certificate| {
             self.add(&certificate, owners);
             self.save()
         })
     }
 
-    /// Revokes all certificates of `owner` so far, and returns them. [`Record::write_lists`] stores that.
+    /// Revokes all certificates that `owner` has so far, and returns them. The change is saved by [`Record::write_lists`].
     pub(super) fn revoke(&mut self, owner: &Owner) -> Vec<Entry> {
         let all = Vec::from_iter(self.of(owner).cloned());
         all.iter().for_each(|entry| self.put_on_list(&entry.ca, entry.serial.clone()));
@@ -163,7 +162,7 @@ impl Record {
         self.stored.retired.insert(owner.name().to_owned());
     }
 
-    /// Whether the operator has revoked a machine, so that an intruder may have it.
+    /// Whether the operator has revoked a machine, which means that an intruder may control it. A machine that was only [retired](Record::retire) is not distrusted.
     pub(crate) fn distrusts(&self, host: &str) -> bool {
         let owner = Owner::machine(host);
         self.is_revoked(&owner) && !self.stored.retired.contains(owner.name())
@@ -174,9 +173,9 @@ impl Record {
         list.entry(serial).or_insert(chrono::Utc::now().timestamp());
     }
 
-    /// Fails if `machines` use a list that the folder has never had.
+    /// Fails if the settings of `machines` use a revocation list that the folder has never had, because writing the lists would overwrite it.
     pub(crate) fn check_lists(&self, machines: &[PathBuf]) -> Result<(), String> {
-        for (ca, _) in CAS.map(|holder| holder.authority()) {
+        for (ca, _) in CAS.map(|holder| holder.ca_names()) {
             let path = format!("/etc/cairn/{ca}.crl");
             let is_setting = |line: &str| {
                 line.starts_with("ETCD_") && line.trim_end_matches(['"', '\'', ' ']).ends_with(&path)
@@ -196,10 +195,10 @@ impl Record {
         Ok(())
     }
 
-    /// Writes each CA's list beside it, and into the folders of `machines`.
+    /// Writes each CA's revocation list beside the CA, and into the directories of `machines`.
     pub(crate) fn write_lists(&mut self, machines: &[PathBuf]) -> Result<(), String> {
         self.check_lists(machines)?;
-        self.stored.lists.extend(CAS.map(|holder| holder.authority().0.to_owned()));
+        self.stored.lists.extend(CAS.map(|holder| holder.ca_names().0.to_owned()));
         self.save()?;
         for (name, list) in self.lists()? {
             for folder in machines.iter().chain([&self.certs]) {
@@ -221,11 +220,11 @@ impl Record {
             && std::fs::read(file).is_ok_and(|old| signer(&old).is_some_and(|key| Some(key) == signer(list)))
     }
 
-    /// Each CA's list, by the name of its file.
+    /// Signs each CA's revocation list, and returns the lists by file name.
     pub(crate) fn lists(&self) -> Result<BTreeMap<String, Vec<u8>>, String> {
         let mut lists = BTreeMap::new();
         for holder in CAS {
-            let (ca, _) = holder.authority();
+            let (ca, _) = holder.ca_names();
             if !self.certs.join(format!("{ca}.crt")).exists() {
                 continue;
             }
@@ -277,8 +276,8 @@ impl Record {
         }
     }
 
-    /// A warning for as long as a trusted CA may have certificates that are not recorded.
-    pub(crate) fn gap(&self) -> Option<&'static str> {
+    /// Returns a warning as long as a trusted CA may have signed certificates that are not recorded.
+    pub(crate) fn incomplete_warning(&self) -> Option<&'static str> {
         (!self.trusted().is_disjoint(&self.stored.incomplete)).then_some(
             "Some certificates of these CAs were issued without being recorded, for example by Cairn 0.5.0.
 Any that were since overwritten or moved away cannot be revoked, and stay valid.
@@ -290,9 +289,9 @@ Only a new CA invalidates them: see docs/revoke.md.\n",
         self.cas().map(|(_, ca)| ca.serial().to_string()).collect()
     }
 
-    /// The CAs with the name of their file, which has two during a replacement.
+    /// The CA certificates, each with the name of its file. While a CA is being replaced, its file has two certificates.
     fn cas(&self) -> impl Iterator<Item = (&'static str, Issued)> {
-        CAS.map(|holder| holder.authority().0).into_iter().flat_map(|name| {
+        CAS.map(|holder| holder.ca_names().0).into_iter().flat_map(|name| {
             Issued::in_file(&self.certs.join(format!("{name}.crt"))).into_iter().map(move |ca| (name, ca))
         })
     }
@@ -300,7 +299,7 @@ Only a new CA invalidates them: see docs/revoke.md.\n",
 
 /// The identifier of the key that has signed a revocation list, if that list never expires.
 fn signer(list: &[u8]) -> Option<&[u8]> {
-    // In DER: the latest time, and the start of the extension with an authority key identifier of 20 bytes.
+    // DER encodings: the date 9999-12-31 of a list that never expires, and the start of the extension with an Authority Key Identifier of 20 bytes.
     const NEVER: &[u8] = b"\x18\x0f99991231";
     const KEY: &[u8] = b"\x06\x03\x55\x1d\x23\x04\x18\x30\x16\x80\x14";
     let after = |mark: &[u8]| {
@@ -309,7 +308,7 @@ fn signer(list: &[u8]) -> Option<&[u8]> {
     after(NEVER).and(after(KEY))?.get(..20)
 }
 
-/// The owners of a certificate that was not recorded. `cairn cert` has added the names of the machine on which it ran.
+/// Derives the owners of a certificate that was not recorded from its names. `cairn cert` adds the loopback names and the name of the machine on which it runs, so those count only if there are no others.
 fn owners_in(certificate: &Issued) -> Vec<Owner> {
     if !certificate.common_name().is_empty() {
         return vec![Owner::User(certificate.common_name().to_owned())];

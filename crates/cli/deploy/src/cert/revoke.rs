@@ -49,7 +49,7 @@ fn list(call: &Call) -> Result<String, Failure> {
     }
     let certs = find_certs(call)?;
     let record = Record::open(&certs, &machines(&certs))?;
-    Ok(table(&record, record.all()) + record.gap().unwrap_or_default())
+    Ok(table(&record, record.all()) + record.incomplete_warning().unwrap_or_default())
 }
 
 fn revoke(call: &Call) -> Result<String, Failure> {
@@ -62,13 +62,13 @@ fn revoke(call: &Call) -> Result<String, Failure> {
     let owner = find_owner(&record, name, call.flags.text("only"))?;
     if call.flags.is_set("dry-run") {
         let table = table(&record, &Vec::from_iter(record.of(&owner).cloned()));
-        return Ok(table + record.gap().unwrap_or_default() + "Nothing was changed.\n");
+        return Ok(table + record.incomplete_warning().unwrap_or_default() + "Nothing was changed.\n");
     }
     let revoked = record.revoke(&owner);
     record.write_lists(&machines)?;
 
     let dir = quoted(&certs.to_string_lossy());
-    let mut text = table(&record, &revoked) + record.gap().unwrap_or_default();
+    let mut text = table(&record, &revoked) + record.incomplete_warning().unwrap_or_default();
     for other in
         BTreeSet::from_iter(revoked.iter().flat_map(|entry| &entry.owners).filter(|one| **one != owner))
     {
@@ -116,7 +116,7 @@ fn revoke(call: &Call) -> Result<String, Failure> {
     ))
 }
 
-/// How the machines of a folder of `cairn init` get the lists.
+/// The instructions for installing the revocation lists on the machines of the cluster folder `dir`.
 fn steps(dir: &Path, machines: &[PathBuf]) -> Result<String, String> {
     let (apply, dir) = (apply_command(dir), quoted(&dir.to_string_lossy()));
     let mut text = String::new();
@@ -139,7 +139,7 @@ Also copy {dir}/certs/*.crl to every proxy, and to replicas that the cluster fol
     ))
 }
 
-/// The folder of the CAs. Without `--dir`, only one of the usual places may have any.
+/// Finds the directory of the CAs. Without `--dir`, exactly one of the two usual directories must have a CA.
 fn find_certs(call: &Call) -> Result<PathBuf, Failure> {
     let dir = Path::new(call.flags.text("dir"));
     let mut places = match call.flags.is_given("dir") {
@@ -172,9 +172,9 @@ fn find_owner(record: &Record, name: &str, only: &str) -> Result<Owner, Failure>
     match &owners[..] {
         [owner] => Ok(owner.clone()),
         [] => {
-            let gap = record.gap().unwrap_or_default();
+            let incomplete_warning = record.incomplete_warning().unwrap_or_default();
             let text =
-                format!("no certificate of {name:?} is recorded: `cairn cert list` shows the names\n{gap}");
+                format!("no certificate of {name:?} is recorded: `cairn cert list` shows the names\n{incomplete_warning}");
             Err(text.trim_end().to_owned().into())
         }
         _ => Err(Failure::args(format!(

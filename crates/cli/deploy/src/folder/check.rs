@@ -1,10 +1,10 @@
-//! Derives a machine's settings, and checks them with the server's parser. Each complaint names its file and line.
+//! Derives a machine's settings, and checks them with the server's parser. Each error and warning names its file and line.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use settings::config::load::{System, Verdict, load};
+use settings::config::load::{System, LoadOutcome, load};
 use settings::flags::{self, FLAGS, Flag, nearest::nearest};
 use settings::invalid::Invalid;
 use settings::line::Line;
@@ -19,11 +19,11 @@ pub(super) fn corrected(file: &Path, text: &str) -> Result<String, String> {
     env_file::corrected(text).map_err(|(line, why)| format!("{}, line {line}: {why}", file.display()))
 }
 
-/// What the operator has written for a machine, each with its place.
+/// The assignments that the operator has written for a machine, each with its file and line number as text.
 struct Lines(Vec<(String, Assignment)>);
 
 impl Lines {
-    /// Puts before a message the place of the last line that sets the first of these variables.
+    /// Prefixes a complaint's message with a file and line: that of the last assignment to the first of its variables that the operator has set.
     fn place(&self, host: &str, (variables, message): &Complaint) -> String {
         match variables.iter().find_map(|name| self.0.iter().rfind(|(_, one)| one.name == *name)) {
             Some((place, _)) => format!("{place}: {message}"),
@@ -35,7 +35,7 @@ impl Lines {
 /// The variables that a message is about, and the message.
 type Complaint = (Vec<String>, String);
 
-/// Returns the `cairn.env` of `host`, and the files that it gets from elsewhere in the folder.
+/// Returns the `cairn.env` of `host`, and the files that it names from elsewhere in the folder. `before` and `after` are the generated lines around the shared settings.
 pub(super) fn machine(
     folder: &Folder,
     host: &str,
@@ -53,11 +53,11 @@ pub(super) fn machine(
             own_file.display()
         ));
     }
-    // This keeps the numbers of the lines.
+    // Empty lines replace the generated part, so that errors have the line numbers of the real file.
     let own = "\n".repeat(generated.matches('\n').count()) + own;
     let (mut shared, mine) =
         (corrected(&shared_file, &format!("{}\n", folder.shared.0.trim_end()))?, corrected(&own_file, &own)?);
-    // A standby has a list of its own.
+    // Only a standby has generated lines `after` the shared ones. They have its own list of machines, so the shared `ETCD_JOIN` is removed.
     for one in assignments(&shared).into_iter().rev().filter(|one| one.name == JOIN && !after.is_empty()) {
         shared.replace_range(one.span, "");
     }
@@ -89,7 +89,7 @@ pub(super) fn machine(
     let mut files = Files::from([(SETTINGS.to_owned(), text.into_bytes())]);
     let mut keys = Vec::new();
     for (name, file) in named_files(&variables).filter(|(_, file)| !files::ISSUED.contains(file)) {
-        // All machines need the same backup key.
+        // All machines need the same backup key, so it is also looked for in the other machines' directories.
         let holders = hosts.iter().filter(|other| *other == host || name == BACKUP_KEY);
         let mut places = Vec::from_iter(holders.map(|other| folder.dir.join(other).join(file)));
         places.insert(0, folder.dir.join(file));
@@ -118,7 +118,7 @@ pub(super) fn machine(
         }
         files.insert(file.to_owned(), bytes);
     }
-    // The parser opens keys and buckets, so those that only the machines have get stand-ins.
+    // The server's parser opens backup keys and buckets. Those that only the machines can reach are replaced by local placeholders.
     let mut local = variables.clone();
     if !value(&variables, BACKUP_KEY).is_empty() {
         let keys = if keys.is_empty() { shared_file.display().to_string() } else { keys.join(",") };
@@ -135,7 +135,7 @@ pub(super) fn machine(
 /// Runs the server's parser, and returns its warnings about variables without an effect.
 fn parse(host: &str, mut variables: Variables, files: &Files) -> Result<Vec<Complaint>, Complaint> {
     variables.retain(|_, value| !value.is_empty());
-    // The unit sets these.
+    // On the machine, the systemd unit sets these variables.
     for name in ["ETCD_DATA_DIR", "HOME"] {
         variables.entry(name.to_owned()).or_insert("/var/lib/cairn".to_owned());
     }
@@ -147,7 +147,7 @@ fn parse(host: &str, mut variables: Variables, files: &Files) -> Result<Vec<Comp
     };
     let system = System { read: &read, is_own_host: &|other| other == host, ..System::EMPTY };
     let loaded = load(&Line::read(&["cairn".to_owned()], |_| false), &Vec::from_iter(variables), &system);
-    if let Verdict::Refuse(Invalid { flags, message }) = loaded.verdict
+    if let LoadOutcome::Refuse(Invalid { flags, message }) = loaded.outcome
         && !lacks_file.get()
     {
         return Err((flags.into_iter().map(flags::variable).collect(), message));

@@ -1,4 +1,4 @@
-//! The text of the settings for members, clients and Prometheus.
+//! Generates the text of the settings for members, clients and Prometheus.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -10,12 +10,12 @@ use crate::files::random;
 use tty::shell::{portable, quoted};
 
 pub(crate) const JOIN: &str = "ETCD_JOIN";
-/// The server ignores it.
+/// The variable with the list of standbys. Only `init` and `apply` read it; the server ignores it.
 pub(crate) const STANDBYS: &str = "CAIRN_STANDBYS";
 pub(crate) const STATE: &str = "ETCD_INITIAL_CLUSTER_STATE";
 pub(crate) const BACKUP_URL: &str = "ETCD_BACKUP_URL";
 pub(crate) const BACKUP_KEY: &str = "ETCD_BACKUP_KEY_FILE";
-/// A member needs no restart when these change.
+/// The variables that matter only when a member joins, so a member needs no restart when they change.
 pub(crate) const FOR_JOINING: [&str; 4] = [JOIN, STANDBYS, STATE, "ETCD_CLUSTER_SIZE"];
 
 const ALERTS: &str = include_str!("../../../../../docs/reference/alerts.yml");
@@ -40,10 +40,10 @@ ETCD_AUTO_COMPACTION_RETENTION=8h
 pub(crate) const LISTS: [(&str, &str); 2] =
     [("ETCD_CLIENT_CRL_FILE", "/etc/cairn/ca.crl"), ("ETCD_PEER_CRL_FILE", "/etc/cairn/peer-ca.crl")];
 
-/// Begins a `cairn.env`.
+/// The first line of a `cairn.env`.
 pub(super) const HEADER: &str =
     "# `cairn init` rewrites this part. To change it, edit cluster.env or append to this file.";
-/// Ends the generated part of a `cairn.env`. Later releases must recognize it.
+/// The line that ends the generated part of a `cairn.env`. Later releases must recognize it.
 pub(super) const OWN_LINES: &str =
     "# Add this machine's own settings below. `cairn init` keeps them, and a variable's last line counts.";
 
@@ -54,7 +54,7 @@ impl Shared {
     pub(crate) fn new() -> Result<Shared, String> {
         let mut shared = Shared(DEFAULTS.to_owned());
         shared.set("ETCD_CLUSTER_SECRET", &random(4)?);
-        // Clusters with the same addresses would otherwise have the same ID.
+        // The token is random, because clusters with the same addresses would otherwise have the same ID.
         shared.set("ETCD_INITIAL_CLUSTER_TOKEN", &random(1)?);
         Ok(shared)
     }
@@ -64,11 +64,11 @@ impl Shared {
         assignments(&self.0)
             .iter()
             .rfind(|one| one.name == name)
-            .and_then(|one| one.meant().ok())
+            .and_then(|one| one.intended_value().ok())
             .unwrap_or_default()
     }
 
-    /// Other lines keep their numbers.
+    /// Sets a variable by replacing its last assignment, or by appending one. Other lines keep their numbers.
     pub(crate) fn set(&mut self, name: &str, value: &str) {
         let line = env_file::line(name, value);
         match assignments(&self.0).into_iter().rfind(|one| one.name == name) {
@@ -78,7 +78,7 @@ impl Shared {
         }
     }
 
-    /// Keeps a list of the operator's, whose entries would otherwise be valid again.
+    /// Adds the variables for the revocation lists. A variable that the operator has set is kept, because the certificates on that list would otherwise be valid again.
     pub(crate) fn add_lists(&mut self) {
         for (name, path) in LISTS {
             if !assignments(&self.0).iter().any(|one| one.name == name) {
@@ -88,14 +88,14 @@ impl Shared {
     }
 
     pub(crate) fn set_backup_url(&mut self, url: &str) -> Result<(), Failure> {
-        // systemd and shells escape these differently.
+        // These characters are refused, because systemd and shells escape them differently.
         if url.contains(|c: char| c == '\'' || c.is_control()) {
             return Err(Failure::args("--backup-url cannot contain a single quote or a control character"));
         }
         let is_bucket = matches!(url.split_once("://"), Some(("s3" | "gs" | "az", rest)) if !rest.is_empty());
         match backup::Objects::open(url, &tls::Client::default()) {
             Ok(objects) => objects.warnings().iter().for_each(|warning| eprintln!("warning: {warning}")),
-            // It can depend on files and variables that only the members have.
+            // For a bucket this is only a warning, because access can depend on files and variables that only the members have.
             Err(error) if is_bucket => {
                 eprintln!(
                     "warning: --backup-url was accepted, but cannot be opened from this machine, so check \
@@ -108,7 +108,7 @@ impl Shared {
         Ok(())
     }
 
-    /// The API server compacts, and its caches advance by progress notifications.
+    /// Adapts the settings to Kubernetes: the API server compacts the history itself, and its caches need frequent progress notifications.
     pub(crate) fn suit_kubernetes(&mut self) {
         self.set("ETCD_AUTO_COMPACTION_RETENTION", "0");
         self.set("ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL", "5s");
@@ -118,7 +118,7 @@ impl Shared {
 /// The lines of a machine's `cairn.env` before and after the shared ones.
 pub(super) fn generated(host: &str, members: &[String], standbys: &[String]) -> [String; 2] {
     let listen = match host.parse() {
-        // Such members can share a machine.
+        // A member at a loopback address listens only there, so that several such members can share a machine.
         Ok(IpAddr::V4(address)) if address.is_loopback() => host,
         Ok(IpAddr::V6(_)) => "[::]",
         _ => "0.0.0.0",
@@ -139,7 +139,7 @@ ETCD_INITIAL_ADVERTISE_PEER_URLS=https://{peer}
     if members.iter().any(|member| member == host) {
         return [before, String::new()];
     }
-    // After a promotion, the standbys join each other.
+    // The standbys get each other in `ETCD_JOIN`, so that they form a cluster after a promotion.
     let join = if standbys.len() > 1 { format!("{JOIN}={}\n", standbys.join(",")) } else { String::new() };
     [before, format!("# This machine is a standby.\nETCD_REPLICA_OF={}\n{join}\n", members.join(","))]
 }
@@ -151,7 +151,7 @@ pub(crate) fn apply_command(dir: &Path) -> String {
     }
 }
 
-/// `client.env`.
+/// The text of `client.env`.
 pub(crate) fn client(hosts: &[String], certs: &Path) -> String {
     let (endpoints, certs) = (portable(&endpoints(hosts)), portable(&certs.to_string_lossy()));
     format!(
@@ -164,7 +164,7 @@ export ETCDCTL_KEY={certs}/root.key
     )
 }
 
-/// `prometheus.yml`.
+/// The text of `prometheus.yml`.
 pub(crate) fn prometheus(members: &[String], standbys: &[String]) -> String {
     let targets = Vec::from_iter(members.iter().chain(standbys).map(|host| with_port(host, 2381)));
     format!(
@@ -179,7 +179,7 @@ scrape_configs:
     )
 }
 
-/// The value of `--runbook-url`, as the beginning of a link. An empty one stands for the default.
+/// Checks the value of `--runbook-url`, which becomes the beginning of the alerts' links. An empty value selects the default.
 pub(crate) fn runbook_url(given: &str) -> Result<String, Failure> {
     // The link is inside a quoted string of YAML, which Prometheus expands as a template, and an anchor follows it.
     let is_plain = given.chars().all(|c| c.is_ascii_graphic() && !"\"\\{}#".contains(c));
@@ -192,7 +192,7 @@ pub(crate) fn runbook_url(given: &str) -> Result<String, Failure> {
     Ok(given.to_owned())
 }
 
-/// `cairn-alerts.yml`, with links to a [`runbook_url`].
+/// The text of `cairn-alerts.yml`, with links to a [`runbook_url`].
 pub(crate) fn alerts(runbook_url: &str) -> String {
     ALERTS.replace(RUNBOOK, if runbook_url.is_empty() { RUNBOOK } else { runbook_url })
 }

@@ -1,4 +1,6 @@
-//! A watch of the cluster, with its latest events.
+//! A *feed* is one watch on the cluster, with a buffer of its latest events, which many clients' watchers share.
+//!
+//! Each of those watchers is a *reader* of the feed. Events are buffered in *pieces*, one for each response of the cluster. A reader has *drained* the feed once it has read all events. The feed notifies a reader through the mailbox of the reader's stream.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -21,11 +23,12 @@ use super::kind::Kind;
 use super::mailbox::Mailbox;
 use super::piece::{Part, Piece, revision_of};
 use crate::metrics::Metrics;
-use crate::namespace::{Outward as _, decode};
+use crate::namespace::{ResponseWithKeys as _, decode};
 use crate::upstream::Upstream;
 
-/// The most bytes of events in a feed, and in all feeds. Above the latter each feed keeps only its last events.
+/// The most bytes of events in one feed.
 const MAX_BYTES: usize = 1 << 20;
+/// The most bytes of events in all feeds. Above this, each feed keeps only its newest piece.
 const MAX_TOTAL_BYTES: usize = 128 << 20;
 
 /// The time between two attempts to open a watch (etcd's figure).
@@ -34,10 +37,10 @@ const RETRY: Duration = Duration::from_millis(100);
 /// How long a watch of the cluster may wait for its readers. Then it is closed, and opened again when one of them reads.
 const READER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The time between two requests for progress. etcd does not answer them while the watch is behind.
+/// The time between two requests for progress. etcd ignores them while the watch is behind.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// One watch of the cluster. It ends with its last reader.
+/// One watch on the cluster. It is closed when its last reader leaves.
 pub(super) struct Feed {
     pub(super) kind: Arc<Kind>,
     state: Mutex<State>,
@@ -46,15 +49,16 @@ pub(super) struct Feed {
     /// Notifies that a reader has taken all events, or has left.
     drained: Notify,
     /// Notifies that the cluster has created the watch, or that the feed has ended.
-    answered: Notify,
-    /// Whether there are other feeds of its kind.
-    pub(super) is_crowded: AtomicBool,
+    confirmed_or_ended: Notify,
+    /// Whether other feeds watch the same keys, so that a reader may be able to move to a shared one.
+    pub(super) has_other_feeds: AtomicBool,
     /// The bytes in all feeds.
     kept: Arc<AtomicUsize>,
     task: OnceLock<AbortHandle>,
 }
 
-/// What must hold, always:
+/// The buffered events and the readers of a feed. Invariants:
+///
 /// * `pieces` have all events of the revisions after `floor` up to `position`, in order.
 /// * `drained` is the number of readers that have taken all events since the last piece was added.
 struct State {
@@ -64,7 +68,7 @@ struct State {
     position: i64,
     /// Progress is requested until `position` reaches this revision.
     wanted: i64,
-    /// How often the cluster has told of progress by itself.
+    /// The number of periodic progress notifications from the cluster, as opposed to responses to progress requests.
     notices: u64,
     /// Whether the cluster has ever created the watch.
     is_confirmed: bool,
@@ -72,7 +76,7 @@ struct State {
     readers: HashMap<u64, Reader>,
     next_reader: u64,
     drained: usize,
-    /// The watch of the cluster is not read until a reader has taken all events.
+    /// Whether the buffer is full, so that the cluster's watch is not read until a reader has drained the feed.
     is_paused: bool,
 }
 
@@ -93,7 +97,7 @@ pub(super) enum End {
     Compacted(i64),
     /// The cluster refuses the watch. Clients have to open a new stream.
     Refused(Status),
-    /// Its user has lost the permission. Only its watchers are canceled, with this reason.
+    /// The feed's user has lost the permission. Only the feed's watchers are canceled, with this reason, and their streams stay open.
     Revoked(String),
 }
 
@@ -112,7 +116,7 @@ impl End {
         is_final.then(|| End::refused(status.message()))
     }
 
-    /// With this code clients open a new stream, with a new token and from their last revision.
+    /// A refusal with the code `Unavailable`, after which clients open a new stream, with a new token and from their last revision.
     fn refused(message: &str) -> End {
         End::Refused(Status::unavailable(message))
     }
@@ -153,8 +157,8 @@ impl Feed {
             state: Mutex::new(state),
             progress_wanted: Notify::new(),
             drained: Notify::new(),
-            answered: Notify::new(),
-            is_crowded: AtomicBool::new(false),
+            confirmed_or_ended: Notify::new(),
+            has_other_feeds: AtomicBool::new(false),
             kept,
             task: OnceLock::new(),
         }
@@ -178,7 +182,7 @@ impl Feed {
     /// The cluster refuses it.
     pub(super) async fn confirmed(&self) -> Result<(), Status> {
         loop {
-            let answered = self.answered.notified();
+            let confirmed_or_ended = self.confirmed_or_ended.notified();
             match &*self.state.lock() {
                 State { end: Some(End::Refused(status)), .. } => return Err(status.clone()),
                 State { end: Some(End::Compacted(_) | End::Revoked(_)), .. }
@@ -187,11 +191,11 @@ impl Feed {
                 }
                 _ => {}
             }
-            answered.await;
+            confirmed_or_ended.await;
         }
     }
 
-    /// The revision after which it has all events, if a reader can start at `next`.
+    /// If a reader can start at revision `next`, returns the feed's floor: the revision after which it has all events.
     pub(super) fn serves(&self, next: i64) -> Option<i64> {
         let state = self.state.lock();
         let is_near = next <= state.position + 1 || state.position >= state.wanted;
@@ -228,7 +232,7 @@ impl Feed {
         later.flat_map(|piece| piece.revisions(next)).take(most).count()
     }
 
-    /// The events for a reader from `next` up to `to`: one revision, or a batch of those up to `batched`.
+    /// Reads the events from revision `next` up to at most `to`. Revisions up to `batched` may be returned together, and later ones only one at a time.
     pub(super) fn take(&self, reader: u64, next: i64, to: i64, batched: i64) -> Taken {
         let mut state = self.state.lock();
         if next <= state.floor {
@@ -266,42 +270,42 @@ impl Feed {
         self.progress_wanted.notify_one();
     }
 
+    /// The feed's task: opens the watch on the cluster, and reopens it until the feed ends.
     async fn follow(self: Arc<Feed>, upstream: Upstream, metrics: Metrics) {
-        let metadata = self.kind.asker.metadata();
+        let metadata = self.kind.watch_metadata.metadata();
         loop {
             self.make_room(true).await;
-            let (ask, asked) = mpsc::unbounded_channel();
+            let (request_sender, request_receiver) = mpsc::unbounded_channel();
             let position = self.state.lock().position;
-            // The cluster tells a watch that begins in the future of no progress. One from now on is told of it, and may lack events that
-            // nobody here knew of.
+            // The cluster sends no progress to a watch whose start revision is in the future. So a feed that is up to date watches from the current revision (0). That may skip events of which this proxy did not know, which `read` detects.
             let from_now = position >= upstream.seen.revision();
             let start = if from_now { 0 } else { position + 1 };
-            let _ = ask.send(RequestUnion::CreateRequest(self.kind.create(start)));
-            let questions = stream::unfold(asked, |mut asked| async {
-                let request = WatchRequest { request_union: Some(asked.recv().await?) };
-                Some((Bytes::from(request.encode_to_vec()), asked))
+            let _ = request_sender.send(RequestUnion::CreateRequest(self.kind.create(start)));
+            let requests = stream::unfold(request_receiver, |mut request_receiver| async {
+                let request = WatchRequest { request_union: Some(request_receiver.recv().await?) };
+                Some((Bytes::from(request.encode_to_vec()), request_receiver))
             });
-            let opened = upstream.nearest().forward_stream(Method::Watch, &metadata, questions.boxed()).await;
+            let opened = upstream.nearest().forward_stream(Method::Watch, &metadata, requests.boxed()).await;
             let end = match opened {
-                Ok(answers) => self.read(answers, from_now, &ask, &upstream, &metrics).await,
+                Ok(responses) => self.read(responses, from_now, &request_sender, &upstream, &metrics).await,
                 Err(status) => End::of(&status),
             };
             if let Some(end) = end {
                 return self.end(end);
             }
-            // At once if something has happened that a watch from now on was not told of: the next one begins behind `position`.
+            // Reopen without a delay if the cluster was ahead of a watch from the current revision. The next watch then starts right after `position`.
             if !(from_now && position < upstream.seen.revision()) {
                 sleep(RETRY).await;
             }
         }
     }
 
-    /// Reads answers of the cluster until the stream ends. None if it is to be opened again.
+    /// Reads the cluster's responses until the stream ends. Returns `None` if the watch should be reopened.
     async fn read(
         &self,
-        mut answers: Streaming<Bytes>,
+        mut responses: Streaming<Bytes>,
         from_now: bool,
-        ask: &mpsc::UnboundedSender<RequestUnion>,
+        request_sender: &mpsc::UnboundedSender<RequestUnion>,
         upstream: &Upstream,
         metrics: &Metrics,
     ) -> Option<End> {
@@ -311,19 +315,19 @@ impl Feed {
                 state.position < state.wanted
             };
             tokio::select! {
-                answer = answers.message() => match answer {
-                    Ok(Some(answer)) => {
-                        let mut answer: WatchResponse = decode(answer).ok()?;
-                        answer.leave(&upstream.namespace);
-                        upstream.seen.note(&answer.header.unwrap_or_default());
-                        if answer.canceled {
-                            return Some(canceled(&answer));
+                response = responses.message() => match response {
+                    Ok(Some(response)) => {
+                        let mut response: WatchResponse = decode(response).ok()?;
+                        response.strip_prefix(&upstream.namespace);
+                        upstream.seen.note(&response.header.unwrap_or_default());
+                        if response.canceled {
+                            return Some(canceled(&response));
                         }
-                        let revision = answer.header.map_or(0, |header| header.revision);
-                        if from_now && answer.created && revision > self.state.lock().position {
+                        let revision = response.header.map_or(0, |header| header.revision);
+                        if from_now && response.created && revision > self.state.lock().position {
                             return None;
                         }
-                        self.take_in(&answer, metrics);
+                        self.add_response(&response, metrics);
                         if timeout(READER_TIMEOUT, self.make_room(false)).await.is_err() {
                             return None;
                         }
@@ -331,22 +335,23 @@ impl Feed {
                     Ok(None) => return None,
                     Err(status) => return End::of(&status),
                 },
-                () = self.progress_wanted.notified() => progress(ask),
-                () = sleep(PROGRESS_INTERVAL), if is_behind => progress(ask),
+                () = self.progress_wanted.notified() => progress(request_sender),
+                () = sleep(PROGRESS_INTERVAL), if is_behind => progress(request_sender),
             }
         }
     }
 
-    fn take_in(&self, answer: &WatchResponse, metrics: &Metrics) {
+    /// Adds the events or the progress of one response, and notifies the readers.
+    fn add_response(&self, response: &WatchResponse, metrics: &Metrics) {
         let mut state = self.state.lock();
-        let revision = answer.header.map_or(0, |header| header.revision);
-        if answer.created {
+        let revision = response.header.map_or(0, |header| header.revision);
+        if response.created {
             state.is_confirmed = true;
-            self.answered.notify_waiters();
+            self.confirmed_or_ended.notify_waiters();
         }
         // Skips events that arrived before the last connection broke, if they are sent again.
-        let known = answer.events.partition_point(|event| revision_of(event) <= state.position);
-        if let Some(piece) = Piece::new(&answer.events[known..]) {
+        let known = response.events.partition_point(|event| revision_of(event) <= state.position);
+        if let Some(piece) = Piece::new(&response.events[known..]) {
             state.position = piece.last();
             state.bytes += piece.weight();
             self.kept.fetch_add(piece.weight(), Ordering::Relaxed);
@@ -357,13 +362,13 @@ impl Feed {
                 reader.is_drained = false;
                 true
             });
-        } else if answer.events.is_empty() && !answer.created {
+        } else if response.events.is_empty() && !response.created {
             state.position = state.position.max(revision);
-            // The answer to a request for progress has no watcher's id.
-            let is_notice = answer.watch_id >= 0;
+            // The response to a progress request has no watch ID, unlike a periodic notification.
+            let is_notice = response.watch_id >= 0;
             state.notices += u64::from(is_notice);
             let (position, is_for_all) =
-                (state.position, is_notice || self.is_crowded.load(Ordering::Relaxed));
+                (state.position, is_notice || self.has_other_feeds.load(Ordering::Relaxed));
             state.notify(|reader| is_for_all || reader.awaits <= position);
         }
     }
@@ -375,17 +380,17 @@ impl Feed {
         loop {
             {
                 let mut state = self.state.lock();
-                let is_crammed = self.kept.load(Ordering::Relaxed) > MAX_TOTAL_BYTES;
-                if !state.is_paused && state.bytes <= if is_crammed { 0 } else { MAX_BYTES } {
+                let is_over_total_limit = self.kept.load(Ordering::Relaxed) > MAX_TOTAL_BYTES;
+                if !state.is_paused && state.bytes <= if is_over_total_limit { 0 } else { MAX_BYTES } {
                     return;
                 }
                 state.is_paused = state.drained == 0 && !state.readers.is_empty();
-                let left = if state.is_paused && !(is_crammed && drop_unread) {
+                let left = if state.is_paused && !(is_over_total_limit && drop_unread) {
                     usize::MAX
-                } else if is_crammed {
+                } else if is_over_total_limit {
                     0
                 } else {
-                    // Half, so that this happens less often.
+                    // Trim to half of the limit, so that trimming happens less often.
                     MAX_BYTES / 2
                 };
                 // The newest piece stays for readers that are a little slower than the first.
@@ -409,7 +414,7 @@ impl Feed {
         let mut state = self.state.lock();
         state.end = Some(end);
         state.notify(|_| true);
-        self.answered.notify_waiters();
+        self.confirmed_or_ended.notify_waiters();
     }
 }
 
@@ -431,19 +436,19 @@ impl State {
     }
 }
 
-fn progress(ask: &mpsc::UnboundedSender<RequestUnion>) {
+fn progress(request_sender: &mpsc::UnboundedSender<RequestUnion>) {
     // An error means that the stream has ended.
-    let _ = ask.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+    let _ = request_sender.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
 }
 
 /// The end of a feed whose watch the cluster has canceled.
-fn canceled(answer: &WatchResponse) -> End {
-    // At the creation, older versions of etcd give the same reason for an expired token, which a new stream replaces.
+fn canceled(response: &WatchResponse) -> End {
+    // "Permission denied" means a revocation only after the watch was created. At its creation, older versions of etcd give that reason for an expired token too, which a new stream replaces.
     let is_revoked =
-        !answer.created && answer.cancel_reason.ends_with(api::Error::PermissionDenied.message());
-    match answer.compact_revision {
-        ..=0 if is_revoked => End::Revoked(answer.cancel_reason.clone()),
-        ..=0 => End::refused(&answer.cancel_reason),
+        !response.created && response.cancel_reason.ends_with(api::Error::PermissionDenied.message());
+    match response.compact_revision {
+        ..=0 if is_revoked => End::Revoked(response.cancel_reason.clone()),
+        ..=0 => End::refused(&response.cancel_reason),
         revision => End::Compacted(revision),
     }
 }
@@ -458,11 +463,11 @@ mod tests {
 
     use super::*;
     use crate::namespace::Namespace;
-    use crate::watch::kind::Asker;
+    use crate::watch::kind::WatchMetadata;
 
     fn feed(position: i64, newest: i64) -> Feed {
         let create = WatchCreateRequest { key: Bytes::from_static(b"k"), ..WatchCreateRequest::default() };
-        let kind = Kind::new(&Asker::default(), &create, &Namespace::default());
+        let kind = Kind::new(&WatchMetadata::default(), &create, &Namespace::default());
         Feed::new(Arc::new(kind), position, newest, Arc::default())
     }
 
@@ -495,8 +500,8 @@ mod tests {
         let mailbox = Arc::new(Mailbox::default());
         let (first, _) = feed.join(&mailbox, 1);
         assert_eq!(last(feed.take(first, 11, i64::MAX, i64::MAX)), Err("nothing"));
-        feed.take_in(&response(&[11, 12], 1), &metrics);
-        feed.take_in(&response(&[12, 15], 1), &metrics);
+        feed.add_response(&response(&[11, 12], 1), &metrics);
+        feed.add_response(&response(&[12, 15], 1), &metrics);
         let (late, readers) = feed.join(&mailbox, 2);
         assert_eq!(readers, 2);
         assert_eq!(last(feed.take(late, 11, i64::MAX, 0)), Ok(11), "one that keeps up gets one revision");
@@ -518,9 +523,9 @@ mod tests {
     fn a_feed_that_lags_accepts_no_reader_of_newer_revisions() {
         let (feed, metrics) = (feed(10, 100), Metrics::new());
         assert_eq!((feed.serves(11), feed.serves(101)), (Some(10), None));
-        feed.take_in(&response(&[11], 1), &metrics);
+        feed.add_response(&response(&[11], 1), &metrics);
         assert_eq!((feed.serves(12), feed.serves(13)), (Some(10), None));
-        feed.take_in(&at(100), &metrics);
+        feed.add_response(&at(100), &metrics);
         assert_eq!(feed.serves(101), Some(10));
     }
 
@@ -531,7 +536,7 @@ mod tests {
         let (slow, _) = feed.join(&mailbox, 1);
         let (fast, _) = feed.join(&mailbox, 2);
         for revision in 1..=4 {
-            feed.take_in(&response(&[revision], MAX_BYTES / 3), &metrics);
+            feed.add_response(&response(&[revision], MAX_BYTES / 3), &metrics);
             let has_room = feed.make_room(false).now_or_never().is_some();
             assert_eq!(has_room, revision < 3, "nobody has read anything");
         }
@@ -541,7 +546,7 @@ mod tests {
         assert!(feed.make_room(false).now_or_never().is_some());
         assert_eq!(last(feed.take(slow, 1, i64::MAX, i64::MAX)), Err("gone"));
         assert!(feed.kept.load(Ordering::Relaxed) <= MAX_BYTES);
-        feed.take_in(&response(&[5], MAX_BYTES), &metrics);
+        feed.add_response(&response(&[5], MAX_BYTES), &metrics);
         assert!(feed.make_room(false).now_or_never().is_none());
         assert_eq!(feed.leave(slow), 1);
         assert_eq!(feed.leave(fast), 0);
@@ -556,7 +561,7 @@ mod tests {
         let (feed, metrics) = (feed(0, 0), Metrics::new());
         feed.kept.fetch_add(MAX_TOTAL_BYTES, Ordering::Relaxed);
         let (reader, _) = feed.join(&Arc::new(Mailbox::default()), 1);
-        feed.take_in(&response(&[1], 100), &metrics);
+        feed.add_response(&response(&[1], 100), &metrics);
         let kept = || feed.kept.load(Ordering::Relaxed);
         assert!(feed.make_room(false).now_or_never().is_none(), "it goes on when somebody reads");
         assert!(kept() > MAX_TOTAL_BYTES, "somebody may be about to");
@@ -574,14 +579,14 @@ mod tests {
         let (feed, metrics) = (feed(10, 10), Metrics::new());
         let mailbox = Arc::new(Mailbox::default());
         let (reader, _) = feed.join(&mailbox, 1);
-        assert_eq!(mailbox.empty(), [1]);
+        assert_eq!(mailbox.take_all(), [1]);
         assert!(matches!(feed.take(reader, 11, 20, i64::MAX), Taken::Nothing { position: 10, .. }));
-        feed.take_in(&at(19), &metrics);
-        assert_eq!(mailbox.empty(), [0; 0]);
-        feed.take_in(&at(21), &metrics);
-        assert_eq!(mailbox.empty(), [1]);
+        feed.add_response(&at(19), &metrics);
+        assert_eq!(mailbox.take_all(), [0; 0]);
+        feed.add_response(&at(21), &metrics);
+        assert_eq!(mailbox.take_all(), [1]);
         assert!(matches!(feed.take(reader, 11, 20, i64::MAX), Taken::Nothing { position: 21, .. }));
-        feed.take_in(&at(5), &metrics);
+        feed.add_response(&at(5), &metrics);
         assert!(
             matches!(feed.take(reader, 11, 20, i64::MAX), Taken::Nothing { position: 21, .. }),
             "it never goes back"

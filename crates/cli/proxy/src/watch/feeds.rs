@@ -1,4 +1,6 @@
-//! All feeds, and which watcher reads which.
+//! The registry of all feeds, which assigns each watcher to one.
+//!
+//! A *feed* is one watch on the cluster with a buffer of its latest events. Watchers of the same [`Kind`] (keys, filters and credentials) share a feed if it has their next revision. A feed's *floor* is the revision after which it has all events.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -58,7 +60,7 @@ impl Feeds {
             let feed = Arc::new(Feed::new(Arc::clone(kind), next - 1, newest, Arc::clone(&self.kept)));
             feed.start(self.upstream.clone(), self.metrics.clone());
             group.push(Arc::clone(&feed));
-            mark_crowded(group);
+            mark_other_feeds(group);
             feed
         });
         let (reader, readers) = feed.join(mailbox, watch_id);
@@ -85,15 +87,14 @@ impl Feeds {
         feed.stop();
         if let Some(group) = groups.get_mut(&feed.kind) {
             group.retain(|other| !Arc::ptr_eq(other, feed));
-            mark_crowded(group);
+            mark_other_feeds(group);
             if group.is_empty() {
                 groups.remove(&feed.kind);
             }
         }
     }
 
-    /// Begins to check with the cluster that watchers of a kind may read their keys, which updates the newest revision. Concurrent
-    /// checks of a kind share one request. It fails if they may not, or if the cluster does not answer.
+    /// Begins to check with the cluster that watchers of a kind may read their keys, which also updates the newest known revision. Concurrent checks of a kind share one request. The check fails if the permission is missing or the cluster does not respond.
     pub(super) fn check(self: &Arc<Feeds>, kind: &Arc<Kind>) -> Check {
         let begin = || {
             let (feeds, kind) = (Arc::clone(self), Arc::clone(kind));
@@ -102,7 +103,7 @@ impl Feeds {
                 feeds.checks.lock().remove(&kind);
                 result
             };
-            // A task, so that it removes its entry even if no watcher waits any more.
+            // The check runs as a task, so that it removes its entry even if no watcher waits for it any more.
             let checking = tokio::spawn(checking);
             let given_up = |_| Err(Status::unavailable("the proxy is stopping"));
             checking.map(move |result| result.unwrap_or_else(given_up)).boxed().shared()
@@ -113,16 +114,16 @@ impl Feeds {
 
 impl Feeds {
     async fn check_now(&self, kind: &Kind) -> Result<(), Status> {
-        let metadata = kind.asker.metadata();
+        let metadata = kind.watch_metadata.metadata();
         let read = |serializable| {
-            let question = kind.permission_check(serializable).encode_to_vec().into();
-            self.upstream.pass(Method::Range, &metadata, question)
+            let request = kind.permission_check(serializable).encode_to_vec().into();
+            self.upstream.pass(Method::Range, &metadata, request)
         };
         let before = self.upstream.seen.revision();
         if header_of(&read(true).await?).revision < before {
-            // That member is behind, or the cluster was restored from a backup.
-            if let Ok(answer) = read(false).await {
-                self.upstream.seen.correct(&header_of(&answer), before);
+            // Either the responding member is behind, or the cluster was restored from a backup. A linearizable read distinguishes the two.
+            if let Ok(response) = read(false).await {
+                self.upstream.seen.correct(&header_of(&response), before);
             }
         }
         Ok(())
@@ -135,8 +136,9 @@ fn best(group: &[Arc<Feed>], next: i64) -> Option<Arc<Feed>> {
     able.max_by_key(|(floor, _)| *floor).map(|(_, feed)| Arc::clone(feed))
 }
 
-fn mark_crowded(group: &[Arc<Feed>]) {
-    group.iter().for_each(|feed| feed.is_crowded.store(group.len() > 1, Ordering::Relaxed));
+/// Records in each feed of one kind whether that kind has other feeds.
+fn mark_other_feeds(group: &[Arc<Feed>]) {
+    group.iter().for_each(|feed| feed.has_other_feeds.store(group.len() > 1, Ordering::Relaxed));
 }
 
 impl Drop for Subscription {

@@ -1,4 +1,4 @@
-//! Which watchers are equal.
+//! Decides which watchers can share one watch on the cluster: those with an equal [`Kind`].
 
 use api::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use api::key_range::KeyRange;
@@ -11,8 +11,8 @@ use crate::upstream::CREDENTIALS;
 /// The common settings of equal watchers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Kind {
-    pub(super) asker: Asker,
-    /// With the namespace's prefix.
+    pub(super) watch_metadata: WatchMetadata,
+    /// The first key, with the namespace's prefix.
     key: Bytes,
     range_end: Bytes,
     filters: Vec<i32>,
@@ -21,26 +21,26 @@ pub(super) struct Kind {
 
 /// The metadata that affect a client's watches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Asker(Vec<(&'static str, Bytes)>);
+pub(super) struct WatchMetadata(Vec<(&'static str, Bytes)>);
 
 /// The metadata of clients that require a leader.
 const HAS_LEADER: &str = "hasleader";
 
-impl Asker {
-    pub(super) fn new(metadata: &MetadataMap) -> Asker {
+impl WatchMetadata {
+    pub(super) fn new(metadata: &MetadataMap) -> WatchMetadata {
         let names = CREDENTIALS.into_iter().chain([HAS_LEADER]);
         let shown = names.filter_map(|name| {
             let value = metadata.get(name)?;
             Some((name, Bytes::copy_from_slice(value.as_bytes())))
         });
-        Asker(shown.collect())
+        WatchMetadata(shown.collect())
     }
 
     pub(super) fn metadata(&self) -> MetadataMap {
         let mut metadata = MetadataMap::new();
         metadata.insert("client-api-version", MetadataValue::from_static(client::VERSION));
         for (name, value) in &self.0 {
-            // Cannot fail, since they were metadata.
+            // This cannot fail, since the values were copied from valid metadata.
             if let Ok(value) = MetadataValue::<Ascii>::try_from(&value[..]) {
                 metadata.insert(*name, value);
             }
@@ -50,18 +50,18 @@ impl Asker {
 }
 
 impl Kind {
-    pub(super) fn new(asker: &Asker, create: &WatchCreateRequest, namespace: &Namespace) -> Kind {
-        // For a watch an empty key stands for the smallest key.
+    pub(super) fn new(watch_metadata: &WatchMetadata, create: &WatchCreateRequest, namespace: &Namespace) -> Kind {
+        // For a watch an empty key means the smallest key.
         let smallest = Bytes::from_static(b"\0");
         let key = if create.key.is_empty() { &smallest } else { &create.key };
         // Copied, since slices would keep the whole buffer of the connection.
         let (mut key, mut range_end) =
             (Bytes::copy_from_slice(key), Bytes::copy_from_slice(&create.range_end));
-        namespace.enter_range(&mut key, &mut range_end);
+        namespace.add_range_prefix(&mut key, &mut range_end);
         let mut filters = create.filters.clone();
         filters.sort_unstable();
         filters.dedup();
-        Kind { asker: asker.clone(), key, range_end, filters, prev_kv: create.prev_kv }
+        Kind { watch_metadata: watch_metadata.clone(), key, range_end, filters, prev_kv: create.prev_kv }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -81,7 +81,7 @@ impl Kind {
         }
     }
 
-    /// A range that takes the same permission as the watch.
+    /// A range that needs the same permission as the watch.
     pub(super) fn permission_check(&self, serializable: bool) -> RangeRequest {
         RangeRequest {
             key: self.key.clone(),

@@ -1,9 +1,9 @@
-//! The queue from feeds to a stream.
+//! The queue through which the shared watches on the cluster (*feeds*) notify one client's stream of new events.
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// The watchers whose feeds may have new events.
+/// The IDs of a stream's watchers whose feeds may have new events.
 #[derive(Default)]
 pub(super) struct Mailbox {
     watchers: Mutex<Vec<i64>>,
@@ -21,7 +21,7 @@ impl Mailbox {
         self.news.notified().await;
     }
 
-    pub(super) fn empty(&self) -> Vec<i64> {
+    pub(super) fn take_all(&self) -> Vec<i64> {
         std::mem::take(&mut self.watchers.lock())
     }
 }

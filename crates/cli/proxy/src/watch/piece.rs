@@ -1,4 +1,4 @@
-//! Events, encoded once for all watchers.
+//! Watch events, encoded once and shared by all watchers. A [`Piece`] has the events of one response from the cluster, and a [`Part`] has those that one watcher is sent next.
 
 use api::etcdserverpb::{ResponseHeader, WatchResponse};
 use api::mvccpb::Event;
@@ -8,8 +8,7 @@ use prost::Message as _;
 /// The field `events` of a `WatchResponse`.
 const EVENTS: u32 = 11;
 
-/// The size in bytes from which a response is split for watchers with fragments (etcd's default limit of requests, and its
-/// allowance for gRPC).
+/// For a watcher that accepts fragments, a response is split at this size: etcd's default request limit plus its allowance for gRPC's overhead.
 const FRAGMENT: usize = (1536 << 10) + (512 << 10);
 
 /// The most bytes of a response that is joined from several pieces.
@@ -18,9 +17,9 @@ const BATCH_BYTES: usize = 128 << 10;
 /// All events of some consecutive revisions.
 #[derive(Debug)]
 pub(super) struct Piece {
-    /// The fields, one after the other.
+    /// The events, each encoded as a field `events` of a `WatchResponse`.
     encoded: Bytes,
-    /// The revision and the end of each event.
+    /// For each event: its revision, and the offset in `encoded` at which it ends.
     ends: Vec<(i64, usize)>,
 }
 
@@ -28,7 +27,7 @@ pub(super) struct Piece {
 #[derive(Clone, Debug)]
 pub(super) struct Part {
     encoded: Bytes,
-    /// The end of each event.
+    /// The offset in `encoded` at which each event ends.
     ends: Vec<usize>,
     /// The revision of the last event.
     pub(super) last: i64,
@@ -39,7 +38,7 @@ pub(super) fn revision_of(event: &Event) -> i64 {
 }
 
 impl Piece {
-    /// None without events.
+    /// Encodes events; `None` if there are none.
     pub(super) fn new(events: &[Event]) -> Option<Piece> {
         let mut encoded = BytesMut::new();
         let mut ends = Vec::with_capacity(events.len());
@@ -55,7 +54,7 @@ impl Piece {
         self.ends.last().map_or(0, |(revision, _)| *revision)
     }
 
-    /// Its memory in bytes.
+    /// The approximate memory of the piece, in bytes.
     pub(super) fn weight(&self) -> usize {
         self.encoded.len() + 16 * self.ends.len() + 128
     }
@@ -163,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn fragments_say_that_there_is_more() {
+    fn all_fragments_but_the_last_are_marked() {
         let part = Piece::new(&[3, 5, 5, 8].map(event)).unwrap().part(0, 9).unwrap();
         let header = ResponseHeader { member_id: 1, revision: 99, ..ResponseHeader::default() };
         for limit in 0..200 {

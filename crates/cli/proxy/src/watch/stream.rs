@@ -1,7 +1,8 @@
-//! A client's stream: its requests, its watchers, and its answers.
+//! Serves one client's watch stream: its requests, its watchers, and its responses.
 //!
-//! It runs only while the connection has room for an answer. So no requests are read from a client that does not read, and
-//! no events are kept for it here.
+//! Each watcher reads from a *feed*, a shared watch on the cluster with a buffer of its latest events.
+//!
+//! The stream is polled only while the connection has room for a response. So no requests are read from a client that does not read, and no events are kept for it here.
 //!
 //! Several watchers are created at once, so that their requests to the cluster share system calls and round trips. They pass
 //! through two queues, `checking` and `opening`, so the responses keep the order of the requests.
@@ -20,23 +21,23 @@ use transport::Lag;
 
 use super::feed::{End, Taken};
 use super::feeds::{Check, Feeds, Subscription};
-use super::kind::{Asker, Kind};
+use super::kind::{WatchMetadata, Kind};
 use super::mailbox::Mailbox;
 use super::piece::frame;
-use crate::upstream::Answers;
+use crate::upstream::MessageStream;
 
-/// The id in answers for the whole stream.
+/// The watch ID in responses that concern the whole stream.
 const NO_WATCHER: i64 = -1;
 
 /// The most watchers of a stream that are being created.
 const MAX_CREATING: usize = 64;
 
 /// Serves the watch stream of a client with these metadata.
-pub(crate) fn answers(feeds: Arc<Feeds>, metadata: &MetadataMap, questions: Answers) -> Answers {
+pub(crate) fn responses(feeds: Arc<Feeds>, metadata: &MetadataMap, requests: MessageStream) -> MessageStream {
     let client = Client {
-        asker: Asker::new(metadata),
+        watch_metadata: WatchMetadata::new(metadata),
         feeds,
-        questions: Some(questions),
+        requests: Some(requests),
         checking: VecDeque::new(),
         opening: VecDeque::new(),
         postponed: None,
@@ -44,19 +45,19 @@ pub(crate) fn answers(feeds: Arc<Feeds>, metadata: &MetadataMap, questions: Answ
         next_id: 0,
         mailbox: Arc::default(),
         ready: VecDeque::new(),
-        line: VecDeque::new(),
+        outgoing: VecDeque::new(),
         newest: 0,
-        owed: 0,
+        pending_progress: 0,
         round: None,
         lag: Lag::default(),
     };
     stream::unfold(Some(client), |client| async {
         let mut client = client?;
-        client.lag.asked();
-        let answer = client.next().await;
-        client.lag.given();
-        match answer {
-            Ok(answer) => Some((Ok(answer), Some(client))),
+        client.lag.polled();
+        let response = client.next().await;
+        client.lag.responded();
+        match response {
+            Ok(response) => Some((Ok(response), Some(client))),
             Err(end) => Some((Err(end), None)),
         }
     })
@@ -65,27 +66,27 @@ pub(crate) fn answers(feeds: Arc<Feeds>, metadata: &MetadataMap, questions: Answ
 
 /// The state of a stream.
 struct Client {
-    asker: Asker,
+    watch_metadata: WatchMetadata,
     feeds: Arc<Feeds>,
-    /// None once the client has sent its last request. Its watchers go on.
-    questions: Option<Answers>,
+    /// The client's requests. `None` once it has sent the last one, after which its watchers continue.
+    requests: Option<MessageStream>,
     checking: VecDeque<Checking>,
     /// Watchers that came before all of `checking`, or the reasons why they are refused.
     opening: VecDeque<Result<Opening, String>>,
-    /// Another kind of request, which waits until both queues are empty. Further requests wait behind it.
+    /// A request other than a creation, which waits until both queues are empty. Further requests wait behind it.
     postponed: Option<RequestUnion>,
-    /// None for one that compaction ended: its id stays taken until the client cancels it.
+    /// The watchers by ID. `None` marks a watcher that a compaction has canceled: its ID stays in use until the client cancels it.
     watchers: BTreeMap<i64, Option<Watcher>>,
     next_id: i64,
     mailbox: Arc<Mailbox>,
     /// Watchers that may have new events.
     ready: VecDeque<i64>,
-    /// The next answers.
-    line: VecDeque<Bytes>,
-    /// The newest revision in an answer.
+    /// The encoded responses that wait to be sent.
+    outgoing: VecDeque<Bytes>,
+    /// The newest revision in any response on this stream.
     newest: i64,
-    /// Unanswered requests for progress.
-    owed: usize,
+    /// The number of progress requests that have no response yet.
+    pending_progress: usize,
     round: Option<ProgressRound>,
     lag: Lag,
 }
@@ -113,17 +114,16 @@ struct Watcher {
     floor: i64,
     wants_notices: bool,
     may_split: bool,
-    /// The notices of its feed that it knows of; None before it has read from that.
+    /// The feed's count of progress notifications when this watcher last read it; `None` before its first read of this feed.
     notices: Option<u64>,
 }
 
-/// The preparation of an answer to a request for progress. Until it is sent, no watcher gets events after its revision:
-/// otherwise the client's revision would go back.
+/// The state while a response to a progress request is prepared. Until that is sent, no watcher gets events after `revision`, because the client's revision would otherwise go back.
 struct ProgressRound {
     revision: i64,
     /// Watchers that have not got all events up to the revision.
     behind: BTreeSet<i64>,
-    /// The others, if they may have new events.
+    /// Watchers that have reached the revision and may have later events, which are held back.
     held: Vec<i64>,
 }
 
@@ -136,7 +136,7 @@ impl Watcher {
 }
 
 impl Client {
-    /// The next answer.
+    /// Waits for the next response.
     ///
     /// # Errors
     /// Why the stream ends.
@@ -146,11 +146,11 @@ impl Client {
         self.lag = lag;
         loop {
             // A new watcher does not wait until a backlog is sent.
-            if self.lag.is_behind() && self.line.is_empty() {
+            if self.lag.is_behind() && self.outgoing.is_empty() {
                 self.wait().now_or_never().transpose()?;
             }
-            if let Some(answer) = self.pull()? {
-                return Ok(answer);
+            if let Some(response) = self.pull()? {
+                return Ok(response);
             }
             if self.lag.is_behind() {
                 Lag::gather().await;
@@ -162,10 +162,10 @@ impl Client {
         }
     }
 
-    /// About how many responses wait, up to a number that is enough for [`Lag`].
+    /// Roughly how many responses wait, counted only as far as [`Lag`] needs.
     fn waiting(&mut self) -> usize {
         const MOST: usize = 256;
-        self.ready.extend(self.mailbox.empty());
+        self.ready.extend(self.mailbox.take_all());
         let watchers = self.ready.iter().take(MOST).filter_map(|id| self.watchers.get(id)?.as_ref());
         watchers.fold(0, |sum, watcher| sum + watcher.subscription.feed.waiting(watcher.next, MOST - sum))
     }
@@ -177,7 +177,7 @@ impl Client {
             self.handle(request);
             return Ok(());
         }
-        let Client { mailbox, checking, opening, questions, postponed, .. } = self;
+        let Client { mailbox, checking, opening, requests, postponed, .. } = self;
         let is_free = postponed.is_none() && creating < MAX_CREATING;
         // The result of an earlier watcher decides whether its id is taken, and whether its feed can be shared.
         let next = checking.front_mut().filter(|next| {
@@ -201,19 +201,19 @@ impl Client {
                 };
                 self.opening.push_back(opening);
             },
-            question = asked(questions), if is_free => match question {
-                Some(question) => self.take(question?)?,
-                None => self.questions = None,
+            request = next_request(requests), if is_free => match request {
+                Some(request) => self.take(request?)?,
+                None => self.requests = None,
             },
         }
         Ok(())
     }
 
-    fn take(&mut self, question: Bytes) -> Result<(), Status> {
-        let request: WatchRequest = crate::namespace::decode(question)?;
+    fn take(&mut self, request: Bytes) -> Result<(), Status> {
+        let request: WatchRequest = crate::namespace::decode(request)?;
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) if create.start_revision >= 0 => {
-                let kind = Arc::new(Kind::new(&self.asker, &create, &self.feeds.upstream.namespace));
+                let kind = Arc::new(Kind::new(&self.watch_metadata, &create, &self.feeds.upstream.namespace));
                 self.checking.push_back(Checking { check: self.feeds.check(&kind), create, kind });
             }
             Some(request) if self.checking.is_empty() && self.opening.is_empty() => self.handle(request),
@@ -223,14 +223,14 @@ impl Client {
         Ok(())
     }
 
-    /// Handles a request that creates no watcher.
+    /// Handles a request that creates no watcher. A creation arrives here only with a negative start revision, and is refused.
     fn handle(&mut self, request: RequestUnion) {
         match request {
             RequestUnion::CreateRequest(_) => self.refuse(api::Error::Compacted.message()),
             RequestUnion::CancelRequest(cancel) => self.cancel(cancel.watch_id, String::new()),
             // Without watchers there is no progress.
             RequestUnion::ProgressRequest(_) => {
-                self.owed += usize::from(self.watchers.values().flatten().next().is_some())
+                self.pending_progress += usize::from(self.watchers.values().flatten().next().is_some())
             }
         }
     }
@@ -238,7 +238,7 @@ impl Client {
     /// Subscribes a new watcher to a feed.
     ///
     /// # Errors
-    /// Why it is refused.
+    /// The reason why the watcher is refused.
     fn open(&mut self, create: &WatchCreateRequest, kind: Arc<Kind>) -> Result<Opening, &'static str> {
         let id = self.choose_id(create, &kind)?;
         let header = self.header();
@@ -271,7 +271,7 @@ impl Client {
             }
             Ok(()) => {}
         }
-        self.answer(WatchResponse {
+        self.queue_response(WatchResponse {
             header: Some(header),
             watch_id: id,
             created: true,
@@ -279,7 +279,7 @@ impl Client {
         });
         self.watchers.insert(id, Some(watcher));
         self.ready.push_back(id);
-        // A new round includes this watcher.
+        // Restart any progress round, so that it includes this watcher.
         self.round = None;
         Ok(())
     }
@@ -304,7 +304,7 @@ impl Client {
 
     fn refuse(&mut self, reason: &str) {
         let header = Some(self.header());
-        self.answer(WatchResponse {
+        self.queue_response(WatchResponse {
             header,
             watch_id: NO_WATCHER,
             created: true,
@@ -314,13 +314,13 @@ impl Client {
         });
     }
 
-    /// Ends a watcher. As in etcd there is no answer for an unknown id.
+    /// Cancels a watcher. As in etcd, an unknown ID gets no response.
     fn cancel(&mut self, watch_id: i64, cancel_reason: String) {
         if self.watchers.remove(&watch_id).is_none() {
             return;
         }
         let header = Some(self.header());
-        self.answer(WatchResponse {
+        self.queue_response(WatchResponse {
             header,
             watch_id,
             canceled: true,
@@ -331,7 +331,7 @@ impl Client {
             round.behind.remove(&watch_id);
         }
         if self.watchers.values().flatten().next().is_none() {
-            (self.owed, self.round) = (0, None);
+            (self.pending_progress, self.round) = (0, None);
         }
     }
 
@@ -339,23 +339,23 @@ impl Client {
         self.feeds.upstream.seen.header()
     }
 
-    /// Puts an answer about a watcher or the stream in line.
-    fn answer(&mut self, response: WatchResponse) {
+    /// Queues a response without events.
+    fn queue_response(&mut self, response: WatchResponse) {
         self.newest = self.newest.max(response.header.map_or(0, |header| header.revision));
-        self.line.push_back(frame(&response, &[]));
+        self.outgoing.push_back(frame(&response, &[]));
     }
 
-    /// The next answer that is ready.
+    /// The next response that is ready, if any.
     ///
     /// # Errors
     /// Why the stream ends.
     fn pull(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
-            if let Some(answer) = self.line.pop_front() {
-                return Ok(Some(answer));
+            if let Some(response) = self.outgoing.pop_front() {
+                return Ok(Some(response));
             }
-            self.ready.extend(self.mailbox.empty());
-            if self.owed > 0 && self.round.is_none() {
+            self.ready.extend(self.mailbox.take_all());
+            if self.pending_progress > 0 && self.round.is_none() {
                 self.begin_round();
             }
             match self.ready.pop_front() {
@@ -378,24 +378,23 @@ impl Client {
             None => i64::MAX,
         };
         let feed = &watcher.subscription.feed;
-        if feed.is_crowded.load(Ordering::Relaxed) && self.feeds.has_better(feed, watcher.next) {
+        if feed.has_other_feeds.load(Ordering::Relaxed) && self.feeds.has_better(feed, watcher.next) {
             watcher.resubscribe(&self.feeds, &self.mailbox, id);
         }
-        // As at a member, only the past and a backlog come in batches.
+        // As at a member, events are batched only if they predate the watcher, or if the client is behind.
         let batched = if self.lag.is_behind() { i64::MAX } else { watcher.floor };
         match watcher.subscription.feed.take(watcher.subscription.reader, watcher.next, to, batched) {
             Taken::Events(part) => {
                 watcher.next = part.last + 1;
                 self.newest = self.newest.max(part.last);
                 let header = self.feeds.upstream.seen.header();
-                self.line.extend(part.frames(header, id, watcher.may_split));
+                self.outgoing.extend(part.frames(header, id, watcher.may_split));
                 self.ready.push_back(id);
             }
             Taken::Nothing { position, notices } => {
                 watcher.next = watcher.next.max(position.min(to).saturating_add(1));
-                // Also at the revision of the notice before: clients take silence for a dead connection. Not after later events:
-                // the client's revision would go back.
-                let is_news = watcher.notices.is_some_and(|known| notices > known)
+                // Forward a new progress notification even if its revision is unchanged, since clients mistake silence for a dead connection. Skip it if later events were sent, since the client's revision would go back.
+                let is_new_notice = watcher.notices.is_some_and(|known| notices > known)
                     && position >= watcher.floor.max(watcher.next - 1);
                 watcher.notices = Some(notices);
                 if let Some(round) = &mut self.round {
@@ -403,10 +402,10 @@ impl Client {
                         round.behind.remove(&id);
                         round.held.push(id);
                     }
-                } else if is_news && watcher.wants_notices {
+                } else if is_new_notice && watcher.wants_notices {
                     let header = ResponseHeader { revision: position, ..self.feeds.upstream.seen.header() };
                     let header = Some(header);
-                    self.answer(WatchResponse { header, watch_id: id, ..WatchResponse::default() });
+                    self.queue_response(WatchResponse { header, watch_id: id, ..WatchResponse::default() });
                 }
             }
             Taken::Gone => watcher.resubscribe(&self.feeds, &self.mailbox, id),
@@ -417,7 +416,7 @@ impl Client {
                 self.watchers.insert(id, None);
                 // The header has no revision, as in etcd.
                 let header = Some(ResponseHeader { revision: 0, ..self.header() });
-                self.answer(WatchResponse {
+                self.queue_response(WatchResponse {
                     header,
                     watch_id: id,
                     canceled: true,
@@ -432,29 +431,29 @@ impl Client {
         Ok(())
     }
 
-    /// Chooses the revision for the next answer to a request for progress: at least that of every answer so far.
+    /// Begins a progress round, at a revision that is at least that of every response so far.
     fn begin_round(&mut self) {
         let watchers = || self.watchers.iter().filter_map(|(id, watcher)| Some((*id, watcher.as_ref()?)));
         let newest = self.newest.max(self.feeds.upstream.seen.revision());
         let revision = watchers().map(|(_, watcher)| watcher.floor).fold(newest, i64::max);
         let behind: BTreeSet<i64> = watchers().map(|(id, _)| id).collect();
         if behind.is_empty() {
-            self.owed = 0;
+            self.pending_progress = 0;
             return;
         }
-        // Also for feeds that have reached it: the cluster's answer is used for the next round.
+        // Request progress even from feeds that have reached the revision, since the cluster's response advances the next round.
         watchers().for_each(|(_, watcher)| watcher.subscription.feed.request_progress(revision));
         self.ready.extend(&behind);
         self.round = Some(ProgressRound { revision, behind, held: Vec::new() });
     }
 
-    /// Answers a request for progress once every watcher has got all events up to the revision.
+    /// Responds to a progress request once every watcher has been sent all events up to the round's revision. Returns whether it has responded.
     fn end_round(&mut self) -> bool {
         let Some(round) = self.round.take_if(|round| round.behind.is_empty()) else { return false };
-        self.owed -= 1;
+        self.pending_progress -= 1;
         self.ready.extend(round.held);
         let header = Some(ResponseHeader { revision: round.revision, ..self.header() });
-        self.answer(WatchResponse { header, watch_id: NO_WATCHER, ..WatchResponse::default() });
+        self.queue_response(WatchResponse { header, watch_id: NO_WATCHER, ..WatchResponse::default() });
         true
     }
 }
@@ -465,7 +464,7 @@ impl Client {
 /// The failure ends the stream instead. Clients then open it again.
 fn refusal(status: Status) -> Result<String, Status> {
     match status.code() {
-        // As Go prints a status.
+        // The reason has the format in which Go prints a status.
         code @ (Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument) => {
             Ok(format!("rpc error: code = {code:?} desc = {}", status.message()))
         }
@@ -488,9 +487,9 @@ async fn opened(opening: Option<&Result<Opening, String>>) -> Result<(), Status>
     }
 }
 
-async fn asked(questions: &mut Option<Answers>) -> Option<Result<Bytes, Status>> {
-    match questions {
-        Some(questions) => questions.next().await,
+async fn next_request(requests: &mut Option<MessageStream>) -> Option<Result<Bytes, Status>> {
+    match requests {
+        Some(requests) => requests.next().await,
         None => std::future::pending().await,
     }
 }

@@ -18,10 +18,10 @@ use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use super::{Feeds, answers};
+use super::{Feeds, responses};
 use crate::metrics::Metrics;
 use crate::namespace::Namespace;
-use crate::upstream::{Answers, Upstream};
+use crate::upstream::{MessageStream, Upstream};
 
 const REFUSAL: &str = "etcdserver: too many requests";
 
@@ -46,7 +46,7 @@ fn respond(message: &WatchResponse, stays_open: bool) -> http::Response<Body> {
 }
 
 /// The responses of a proxy to the creation of a watcher for each key, if its member reacts to watches in this order.
-async fn watch(keys: &[&'static str], reactions: Vec<Reaction>) -> Answers {
+async fn watch(keys: &[&'static str], reactions: Vec<Reaction>) -> MessageStream {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoints = vec![listener.local_addr().unwrap().to_string()];
     let reactions = Mutex::new(reactions.into_iter());
@@ -78,11 +78,11 @@ async fn watch(keys: &[&'static str], reactions: Vec<Reaction>) -> Answers {
         Ok(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }.encode_to_vec().into())
     };
     let requests = stream::iter(keys.iter().map(create).collect::<Vec<_>>());
-    answers(Arc::new(Feeds::new(upstream, Metrics::new())), &MetadataMap::new(), requests.boxed())
+    responses(Arc::new(Feeds::new(upstream, Metrics::new())), &MetadataMap::new(), requests.boxed())
 }
 
 /// The reason in the response to a creation. It is empty if the watcher exists.
-async fn refusal(responses: &mut Answers) -> String {
+async fn refusal(responses: &mut MessageStream) -> String {
     let response = WatchResponse::decode(responses.next().await.unwrap().unwrap()).unwrap();
     assert!(response.created && response.canceled != response.cancel_reason.is_empty(), "{response:?}");
     response.cancel_reason

@@ -1,4 +1,4 @@
-//! `--backup-url` and the flags beside it.
+//! Reads and checks `--backup-url`, the other `--backup-*` flags, and `--restore-if-empty`.
 
 use backup::{Keys, Objects, Plan};
 use server::{Backups, ClusterState};
@@ -9,8 +9,10 @@ use crate::flags::Given;
 use crate::invalid::Invalid;
 use crate::note::{Level, Note};
 
+/// Reads the backup flags. Returns `None` without `--backup-url`.
+///
 /// # Errors
-/// A value is wrong, or there is one without a URL.
+/// A value is invalid, or a backup flag is given without `--backup-url`.
 pub(super) fn new(given: &Given, notes: &mut Vec<Note>) -> Result<Option<Backups>, Invalid> {
     let (url, key) = (given.text("backup-url"), given.text("backup-key-file"));
     if url.is_empty() {
@@ -71,8 +73,7 @@ pub(super) fn new(given: &Given, notes: &mut Vec<Note>) -> Result<Option<Backups
     }))
 }
 
-/// Whether an ignored variable or key is a near miss of `backup-key-file`. A start script's own variables, such as
-/// `ETCD_BACKUP_DIR` and `ETCD_BACKUP_KEEP`, are not.
+/// Whether an ignored variable or key is probably a misspelling of `backup-key-file`. A start script's own variables, such as `ETCD_BACKUP_DIR` and `ETCD_BACKUP_KEEP`, do not count.
 pub(super) fn is_meant_as_key_file(setting: &str) -> bool {
     let letters = setting.to_ascii_lowercase().replace(|letter: char| !letter.is_ascii_alphanumeric(), "");
     let name = letters.strip_prefix("etcd").or(letters.strip_prefix("cairn")).unwrap_or(&letters);
@@ -104,7 +105,7 @@ pub(super) fn check_restore(
     }
 }
 
-/// `--backup-log-bytes`. The disk is sized by the quota, so the default does not exceed that, unless it is below three segments.
+/// The effective `--backup-log-bytes`. Operators size the disk by the quota, so the default is lowered to the quota, but not below three WAL segments.
 fn log_bytes(given: &Given) -> u64 {
     let bytes = given.unsigned("backup-log-bytes");
     let quota = i64::try_from(given.number("quota-backend-bytes")).unwrap_or(i64::MAX);
@@ -121,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_typo_of_the_key_setting_is_a_near_miss_and_a_scripts_own_variable_is_none() {
+    fn key_file_typos_are_detected_but_not_unrelated_variables() {
         let name = "backup-key-file";
         let without = |at: usize| format!("{}{}", &name[..at], &name[at + 1..]);
         let doubled = |at: usize| format!("{}{}", &name[..=at], &name[at..]);

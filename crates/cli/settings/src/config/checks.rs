@@ -1,4 +1,4 @@
-//! Settings that are refused.
+//! The checks that refuse invalid settings, mostly with etcd's messages.
 
 use std::path::Path;
 
@@ -15,6 +15,8 @@ const LISTEN: [&str; 4] =
 /// The longest election timeout, in milliseconds.
 const MAX_ELECTION_MS: u64 = 50_000;
 
+/// Checks that no flag has PEM text as its value.
+///
 /// # Errors
 /// A flag for a path holds a certificate or a key itself.
 pub(super) fn no_keys(given: &Given) -> Result<(), Invalid> {
@@ -32,8 +34,10 @@ pub(super) fn no_keys(given: &Given) -> Result<(), Invalid> {
     }
 }
 
+/// Checks the listen URLs and the advertised URLs.
+///
 /// # Errors
-/// etcd's message for a URL that cannot be listened at, or that nobody could reach.
+/// etcd's message for a listen URL with a host name, or an advertised URL without a host.
 pub(super) fn urls(given: &Given) -> Result<(), Invalid> {
     for name in LISTEN {
         given.urls(name).iter().try_for_each(Url::check_bind).map_err(Invalid::of(name))?;
@@ -53,6 +57,8 @@ pub(super) fn urls(given: &Given) -> Result<(), Invalid> {
     Ok(())
 }
 
+/// Checks `--heartbeat-interval` and `--election-timeout`.
+///
 /// # Errors
 /// etcd's message for an election timeout that is too short or too long.
 pub(super) fn timing(given: &Given) -> Result<(), Invalid> {
@@ -83,8 +89,10 @@ pub(super) fn timing(given: &Given) -> Result<(), Invalid> {
     Ok(())
 }
 
+/// Checks that the member has client URLs to advertise.
+///
 /// # Errors
-/// The command line says where to listen for clients, and not where they reach the member.
+/// The command line has `--listen-client-urls`, but no `--advertise-client-urls`.
 pub(super) fn advertised(given: &Given, source: Source, join: &Join) -> Result<(), Invalid> {
     // `--join` uses one command line for all machines, so each detects its own address.
     let is_detected =
@@ -96,13 +104,15 @@ pub(super) fn advertised(given: &Given, source: Source, join: &Join) -> Result<(
     if is_missing { Err(Invalid::new(["listen-client-urls"], UNSET_ADVERTISE)) } else { Ok(()) }
 }
 
+/// Checks that no two listen flags have the same address.
+///
 /// # Errors
 /// etcd's message for an address that two flags name.
 pub(super) fn ports(given: &Given) -> Result<(), Invalid> {
     let lists = LISTEN.map(|name| (name, given.urls(name)));
     for (at, (name, urls)) in lists.iter().enumerate() {
         for (other, others) in &lists[..at] {
-            // Port 0 is a new port each time.
+            // Port 0 selects a new port each time, so it never conflicts.
             let is_taken = |url: &&Url| url.is_fixed() && others.iter().any(|other| other.is_at(url));
             if let Some(url) = urls.iter().find(is_taken) {
                 return Err(Invalid::new(
@@ -115,8 +125,10 @@ pub(super) fn ports(given: &Given) -> Result<(), Invalid> {
     Ok(())
 }
 
+/// Checks that `--wal-dir` is a separate directory.
+///
 /// # Errors
-/// The log would be in the directory that holds the member's other files.
+/// The WAL would be in the directory that holds the member's other files.
 pub(super) fn directories(given: &Given) -> Result<(), Invalid> {
     let member = Path::new(&given.text("data-dir")).join("member");
     let wal_dir = given.text("wal-dir");

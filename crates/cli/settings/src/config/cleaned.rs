@@ -1,14 +1,13 @@
-//! What editors, shells and tools leave around settings: a byte-order mark before the first variable of a file, a carriage
-//! return or blanks at the end of a line, quotes that no shell has removed.
+//! Removes the characters that editors, shells and tools leave around settings: a byte-order mark before the first variable of a file, a carriage return or spaces at the end of a line, and quotes that no shell has removed.
 //!
-//! They are no part of the value, unless it names a file that exists with them: an earlier start may have made it.
+//! A value is left unchanged if a file with exactly that name exists, since an earlier start may have created the file.
 
 use std::path::Path;
 
 use super::load::System;
 use crate::note::{Level, Note};
 
-/// Cleans the variables of flags.
+/// Cleans the `ETCD_*` variables, with a warning for each change.
 pub(super) fn environment(
     env: &[(String, String)],
     system: &System,
@@ -45,7 +44,7 @@ pub(super) fn arguments(args: &[String], system: &System, notes: &mut Vec<Note>)
             Some((name, value)) if name.starts_with('-') => (Some(name), value),
             _ => (None, arg.as_str()),
         };
-        // A shell removes blanks unless they are quoted on purpose.
+        // Spaces are kept on the command line, since a shell passes them only if they were quoted on purpose.
         let value = cleaned(value, false, system, |warning| {
             notes.push(match name {
                 Some(name) => warning.text("flag", name),
@@ -62,7 +61,7 @@ fn cleaned(value: &str, trims_blanks: bool, system: &System, mut warn: impl FnMu
     let whole = if trims_blanks { line.trim() } else { line };
     let unquoted = ['"', '\''].iter().find_map(|quote| {
         let inner = whole.strip_prefix(*quote)?.strip_suffix(*quote)?;
-        // Two quoted words in a list are no quoted word.
+        // A list such as `"a","b"` also begins and ends with a quote, but is not one quoted value.
         (!inner.contains(*quote)).then_some(inner)
     });
     let clean = unquoted.unwrap_or(whole);
@@ -91,7 +90,7 @@ mod tests {
 
     /// A file of Windows, as `docker run --env-file` hands it over.
     #[test]
-    fn variables_lose_what_editors_leave() {
+    fn marks_line_endings_and_quotes_are_removed_from_variables() {
         let cases = [
             (("ETCD_DATA_DIR", "x\r"), ("ETCD_DATA_DIR", "x"), 1),
             (("ETCD_DATA_DIR", " x \t"), ("ETCD_DATA_DIR", "x"), 1),
@@ -114,7 +113,7 @@ mod tests {
 
     /// A script of Windows ends each line with a carriage return, which the shell takes for a part of the last word.
     #[test]
-    fn command_lines_lose_what_editors_leave() {
+    fn line_endings_and_quotes_are_removed_from_arguments() {
         let line = ["cairn", "--name", "a\r", "--data-dir=\"x\"", "--wal-dir=old\r", "--pre-vote\r"];
         let mut notes = Vec::new();
         let clean = arguments(&line.map(str::to_owned), &SYSTEM, &mut notes);

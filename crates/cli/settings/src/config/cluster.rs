@@ -95,8 +95,7 @@ fn check_advertised(name: &str, advertised: &[Url], urls: &[Url]) -> Result<(), 
     }
 }
 
-/// The URLs with their hosts resolved, sorted. As in etcd, `localhost` is not resolved and does not equal 127.0.0.1. A
-/// name without an address is kept.
+/// The URLs with their hosts resolved, sorted. As in etcd, `localhost` is not resolved and does not equal 127.0.0.1. A name that does not resolve is kept as it is.
 fn resolved(urls: &[Url]) -> Vec<String> {
     let resolve = |url: &Url| {
         let named = url.host != "localhost" && matches!(url.scheme, Scheme::Http | Scheme::Https);

@@ -1,8 +1,8 @@
-//! The data directory and the WAL directory that settings name, for the server and for the commands that work on its files.
+//! Finds the data directory and the WAL directory that the settings mean, for the server and for the commands that work on its files.
 //!
-//! etcd takes quotes and `~` literally, so the same text can mean several places. The files decide: the place that has a member
-//! is used, and two such places are an error. Only if there is none does a start find an empty directory. A marked member was
-//! created where its settings said, so it is found only by this release's reading.
+//! etcd reads quotes and `~` literally, and Cairn does not, so the same text can mean several places. The files on disk decide: the place that has a member is used, and two such places are an error. A start uses an empty directory only if no place has a member.
+//!
+//! A first start *marks* a member that it creates in the place that its settings name. A marked member is found only by this release's reading of the settings, and never by etcd's reading of other settings.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -27,7 +27,7 @@ pub struct Directories {
 }
 
 impl Directories {
-    /// The values of the flags, which may be empty, with their bytes as in [`go_compat::text`].
+    /// The directories exactly as the flags spell them. Empty values select the defaults. Bytes that are not UTF-8 are encoded as in [`go_compat::text`].
     pub(super) fn written(data: &str, wal: &str, name: &str) -> Self {
         let path = |text: &str| PathBuf::from(OsStr::from_bytes(&go_compat::text::bytes(text)));
         Directories {
@@ -36,16 +36,16 @@ impl Directories {
         }
     }
 
-    /// Those of a server's flags.
+    /// The directories exactly as a server's flags spell them.
     pub(super) fn given(given: &Given) -> Self {
         let data = if given.has("data-dir") { given.text("data-dir") } else { String::new() };
         Self::written(&data, &given.text("wal-dir"), &given.text("name"))
     }
 
-    /// Those that a server with these values of `--data-dir`, `--wal-dir` and `--name` would use on this machine.
+    /// The directories that a server with these values of `--data-dir`, `--wal-dir` and `--name` would use on this machine.
     ///
     /// # Errors
-    /// Two places have a member, a misread place has it, or `~` has no meaning.
+    /// Two places have a member, the member is in a place that an early release has chosen by mistake, or a path begins with `~` and `HOME` is not set.
     pub fn of_command(data: &str, wal: &str, name: &str) -> Result<Self, String> {
         let (home, image) =
             (std::env::var("HOME").ok(), places::has_default_home().then_some(data.is_empty()));
@@ -54,7 +54,7 @@ impl Directories {
         Ok(found.chosen)
     }
 
-    /// The files in them.
+    /// The member's files in these directories.
     pub fn files(&self) -> DataDir {
         DataDir::new(&self.data, self.wal.as_deref())
     }
@@ -71,9 +71,8 @@ impl Directories {
         )
     }
 
-    /// The warning for an empty directory beside or above a member of the same name, as after an edit of a misread line. No release
-    /// would use that member with these settings, so it may be unrelated.
-    pub(super) fn overlooked(&self, name: &str, system: &System) -> Option<String> {
+    /// A warning if this place is empty, but there is a member in `NAME.etcd`, either inside the data directory or in the working directory. An operator may have just corrected settings that an early release misread. It is not an error, since that member may be unrelated.
+    pub(super) fn nearby_member_warning(&self, name: &str, system: &System) -> Option<String> {
         let default = Self::written("", "", name);
         let near = [default.map(|path| self.data.join(path)), default];
         let found = near.iter().find(|dirs| system.contents(dirs).presence() == Presence::Member)?;
@@ -91,19 +90,18 @@ impl Directories {
     }
 }
 
-/// The places that the settings lead to.
+/// The result of [`resolve`].
 pub(super) struct Places {
     pub chosen: Directories,
-    /// What to do if that is not the one that the settings name.
+    /// The warning to log if `chosen` is not the place that the settings name.
     pub advice: Option<String>,
-    /// Those that must not have the member, for [`misread::check`].
+    /// The places that early releases would have used by mistake. [`misread::check`] refuses the start if one has the member.
     pub misread: Vec<(Directories, Misreading)>,
 }
 
 /// Chooses among all meanings of the settings.
 ///
-/// `written` has the values as this release can read them, and `uncleaned` as etcd does. `image` is set in a container, and true if
-/// Bitnami's image would ignore the data directory.
+/// `written` has this release's readings of the settings, the preferred one first. `uncleaned` is etcd's reading, which keeps quotes and spaces. `image` is set in a container, and is true if Bitnami's image would ignore the data directory.
 pub(super) fn resolve(
     written: &[Directories],
     uncleaned: Option<Directories>,
@@ -168,14 +166,14 @@ pub(super) fn find_member(places: &[Directories], system: &System) -> Result<Opt
     Ok(Some(*at))
 }
 
-/// The positions of the places that most certainly have a member. There are none if no place has any sign of one.
+/// The positions of the places with the strongest evidence of a member. The result is empty if no place has any.
 pub(super) fn occupied(places: &[Directories], system: &System) -> Vec<usize> {
     let all = Vec::from_iter(places.iter().map(|place| system.contents(place).presence()));
     let highest = all.iter().copied().max().unwrap_or(Presence::None);
     Vec::from_iter((0..all.len()).filter(|at| all[*at] == highest && highest != Presence::None))
 }
 
-/// Removes `name/..` from the text, as Go does. The kernel would follow a link first.
+/// Removes `name/..` from the text of a path, as Go does. The kernel would instead follow `name` first if it is a symbolic link.
 fn without_parents(path: &Path) -> PathBuf {
     let mut clean = PathBuf::new();
     for component in path.components() {
@@ -184,7 +182,7 @@ fn without_parents(path: &Path) -> PathBuf {
             _ => clean.push(component),
         }
     }
-    // Equal paths can differ in their slashes, which messages keep.
+    // An unchanged path is returned as it was written, so that messages keep its slashes.
     if clean == path { path.to_owned() } else { Path::new(".").join(clean) }
 }
 

@@ -18,6 +18,8 @@ pub struct Discovery {
 }
 
 impl Discovery {
+    /// Reads the discovery flags.
+    ///
     /// # Errors
     /// etcd's message if several ways to find the members are given, or one of them incompletely.
     pub(crate) fn new(given: &Given, source: Source) -> Result<Discovery, Invalid> {
@@ -80,7 +82,7 @@ fn service(given: &Given) -> Result<Settings, Invalid> {
     let (user, password) = user(given.text("discovery-user"), given.text("discovery-password"));
     let max_request_bytes = bytes("discovery-max-request-bytes", default.max_request_bytes);
     let max_recv_bytes = bytes("discovery-max-recv-bytes", default.max_recv_bytes);
-    // The values as given, before defaults: 0 stands for no limit in this check.
+    // This check uses the values as they were given, where 0 means no limit.
     let [send, recv] =
         ["discovery-max-request-bytes", "discovery-max-recv-bytes"].map(|name| given.number(name));
     if recv > 0 && send > recv {

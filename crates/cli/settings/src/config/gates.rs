@@ -28,16 +28,16 @@ const GATES: [(&str, &str, bool); 15] = [
     // Accepted with a warning: the system chooses the address.
     ("SetMemberLocalAddr", ALPHA, false),
     ("StopGRPCServiceOnDefrag", ALPHA, false),
-    // Concerns etcd's read buffer.
+    // This gate concerns etcd's read buffer, which Cairn does not have.
     ("TxnModeWriteWithSharedBuffer", BETA, true),
     ("WatchProgressBursts", OWN, true),
 ];
 
 const ALPHA: &str = "ALPHA";
 const BETA: &str = "BETA";
-/// Added after etcd 3.7.
+/// The stage of a gate that etcd has added after 3.7.
 const LATER: &str = "";
-/// Not a gate of etcd. Only its name switches it.
+/// The stage of Cairn's own gates. `AllAlpha` and `AllBeta` do not affect them.
 const OWN: &str = "CAIRN";
 
 /// Parses a list of gates. The last value of a gate counts.
@@ -65,6 +65,8 @@ pub(crate) fn parse(text: &str) -> Result<Vec<(&'static str, bool)>, String> {
     Ok(switched)
 }
 
+/// Checks a list of gates.
+///
 /// # Errors
 /// etcd's message if a gate is on and another one that it requires is off.
 pub(crate) fn check(text: &str) -> Result<(), String> {
@@ -77,7 +79,7 @@ pub(crate) fn check(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// True if a gate is on. Its own value overrides that of its stage.
+/// Whether `gate` is on under the list `text`. A value for the gate itself overrides `AllAlpha` or `AllBeta`.
 pub(crate) fn is_on(text: &str, gate: &str) -> bool {
     let switched = parse(text).unwrap_or_default();
     GATES.iter().any(|row| row.0 == gate && state(&switched, *row))

@@ -1,8 +1,6 @@
-//! Cairn's image in the place of etcd's or Bitnami's.
+//! Lets Cairn's container image replace etcd's or Bitnami's image without other changes.
 //!
-//! An image has settings of its own, which are lost when only its name is replaced: its working directory, and in Bitnami's a
-//! start script that supplies the data directory, the client URLs and root's password. Cairn supplies the same, or refuses to
-//! start. Nothing here applies outside of the image.
+//! Each image has implicit settings, which are lost when only the image's name is replaced. One is its working directory. Bitnami's image also has a start script that supplies the data directory, the client URLs and root's password. Cairn supplies the same settings, or refuses to start. Nothing here applies outside of Cairn's image.
 
 pub mod places;
 
@@ -18,32 +16,32 @@ use crate::flags::Given;
 use crate::line::{Line, Program};
 use crate::note::{Level, Note};
 
-/// The Containerfile sets this variable.
+/// The variable that shows that the process runs in Cairn's image. The Containerfile sets it.
 const MARKER: &str = "CAIRN_IMAGE";
 /// Bitnami's script passes this file to etcd, after it has added the variables `ETCD_CFG_*`.
 const BITNAMI_FILE: &str = "/opt/bitnami/etcd/conf/etcd.yaml";
 const PASSWORD: &str = "ETCD_ROOT_PASSWORD";
 const PASSWORD_FILE: &str = "ETCD_ROOT_PASSWORD_FILE";
-/// It requires this variable or a password.
+/// Bitnami's script requires either this variable or a password.
 const NO_PASSWORD: &str = "ALLOW_NONE_AUTHENTICATION";
 
 /// A container of Cairn's image.
 pub(super) struct Container<'a> {
-    /// As given: quotes are part of a password.
+    /// The environment before cleaning, since quotes can be part of a password.
     env: &'a [(String, String)],
-    /// Its command is `etcd`, which bypasses Bitnami's script.
+    /// Whether the container's command is `etcd`, which bypasses Bitnami's script.
     runs_etcd: bool,
     system: &'a System<'a>,
 }
 
 impl<'a> Container<'a> {
-    /// None outside of the image.
+    /// Describes this container. Returns `None` outside of Cairn's image.
     pub(super) fn of(line: &Line, env: &'a [(String, String)], system: &'a System<'a>) -> Option<Self> {
         let runs_etcd = line.program == Program::Etcd;
         Some(Self { env, runs_etcd, system }).filter(|container| container.variable(MARKER).is_some())
     }
 
-    /// True for the variables of the password, which belong to no flag.
+    /// True for the variables of the password, which have no corresponding flag.
     pub(super) fn reads(variable: &str) -> bool {
         [PASSWORD, PASSWORD_FILE].contains(&variable)
     }
@@ -180,7 +178,7 @@ mod tests {
     use super::places::BITNAMI_DATA;
     use super::*;
     use crate::config::Config;
-    use crate::config::load::{Loaded, Verdict, load};
+    use crate::config::load::{Loaded, LoadOutcome, load};
 
     /// The words are variables, a command line, `@VOLUME` and `+PATH` for what exists. A path that ends in `member` has the
     /// files of a member. Returns the log too.
@@ -226,13 +224,13 @@ mod tests {
             exists: &|path| marked('+').any(|existing| absolute(existing).expect(existing).starts_with(path)),
             ..System::EMPTY
         };
-        let Loaded { notes, verdict } = load(
+        let Loaded { notes, outcome } = load(
             &Line::read(&Vec::from_iter(args.into_iter().map(str::to_owned)), |_| false),
             &Vec::from_iter(env),
             &system,
         );
-        match verdict {
-            Verdict::Serve(config) => (Some(config), format!("{notes:?}")),
+        match outcome {
+            LoadOutcome::Serve(config) => (Some(config), format!("{notes:?}")),
             refusal => (None, format!("{notes:?} {refusal:?}")),
         }
     }
@@ -299,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_continued_is_refused_only_in_the_image() {
+    fn unsupported_bitnami_settings_are_refused_only_in_the_image() {
         assert!(start("CAIRN_IMAGE=1 ETCD_CFG_NAME=a etcd +/opt/bitnami/etcd/conf/etcd.yaml").0.is_some());
         for (words, expected) in [
             ("cairn +default.etcd/member +/var/lib/etcd/default.etcd/member", "with --data-dir"),

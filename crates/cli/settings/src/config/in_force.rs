@@ -1,17 +1,16 @@
-//! The flags as `cairn settings` shows them. Values with the same meaning have the same spelling, and no secret is among them.
+//! Lists the effective flags for `cairn settings`, which compares them across members. Values with the same meaning get the same spelling, and secrets are hidden.
 
 use api::cairnpb::setting::Comparison;
 use api::cairnpb::{Setting, SettingValue};
 use api::secrets::{HIDDEN, is_secret};
 use server::{AutoCompaction, FlagValues};
 
-use super::settled::DEFAULT_QUOTA;
+use super::effective::DEFAULT_QUOTA;
 use super::{gates, url};
 use crate::flags::{FILE_ONLY, FLAGS, Flag, Given, Status, Value};
 
-/// The flags in which the processes of a healthy cluster differ, besides their URLs: names, places, roles, and what only a
-/// first start reads.
-const OWN: [&str; 14] = [
+/// The flags that normally differ between the members and replicas of a healthy cluster, apart from URLs: names, paths, roles, and what only a first start reads. They are not compared.
+const PER_PROCESS: [&str; 14] = [
     "name",
     "data-dir",
     "config-file",
@@ -31,8 +30,8 @@ const OWN: [&str; 14] = [
 /// The options of `--auth-token` that name no key.
 const PUBLIC_TOKEN_OPTIONS: [&str; 2] = ["sign-method=", "ttl="];
 
-/// Every flag that has an effect, by name. `settled` is the result of [`super::settled::settle`].
-pub(super) fn of(settled: &Given, auto_compaction: AutoCompaction) -> FlagValues {
+/// Every flag that has an effect, by name. `effective` is the result of [`super::effective::effective_values`].
+pub(super) fn of(effective: &Given, auto_compaction: AutoCompaction) -> FlagValues {
     let has_effect =
         |flag: &&Flag| matches!(flag.status, Status::Active) && !["help", "version"].contains(&flag.name);
     let setting = |flag: &Flag| {
@@ -40,7 +39,7 @@ pub(super) fn of(settled: &Given, auto_compaction: AutoCompaction) -> FlagValues
             ("auto-compaction-retention", AutoCompaction::Off) => "0".to_owned(),
             ("auto-compaction-retention", AutoCompaction::Periodic(time)) => go_compat::show_duration(time),
             ("auto-compaction-retention", AutoCompaction::Revision(count)) => count.to_string(),
-            _ => shown(flag, settled.value(flag)),
+            _ => shown(flag, effective.value(flag)),
         };
         let default_value = match flag.name {
             "quota-backend-bytes" => DEFAULT_QUOTA.to_string(),
@@ -60,8 +59,9 @@ pub(super) fn of(settled: &Given, auto_compaction: AutoCompaction) -> FlagValues
     FlagValues(settings)
 }
 
+/// How `cairn settings` compares a flag across members: not at all, by whether it is set, or by value.
 fn comparison(name: &str) -> Comparison {
-    if OWN.contains(&name) || name.ends_with("-urls") || name.starts_with("discovery") {
+    if PER_PROCESS.contains(&name) || name.ends_with("-urls") || name.starts_with("discovery") {
         Comparison::None
     } else if name.ends_with("-file") || ["wal-dir", "access-log"].contains(&name) {
         Comparison::Presence
@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn the_lists_name_only_flags_that_exist() {
         let all = of(&Given::default(), AutoCompaction::Off).0;
-        assert!(OWN.iter().all(|name| all.iter().any(|one| one.name == *name)));
+        assert!(PER_PROCESS.iter().all(|name| all.iter().any(|one| one.name == *name)));
         let counts =
             [false, true].map(|is_replica| api::settings::noticed_by_clients(&all, is_replica).len());
         assert_eq!(counts, [11, 3]);

@@ -13,19 +13,21 @@ const PEER_PORT: u16 = 2380;
 /// The machines of a cluster, if `--join` names them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Join {
-    /// Their peer URLs; empty without `--join`.
+    /// The machines' peer URLs; empty without `--join`.
     pub addresses: Vec<Url>,
-    /// The addresses whose entries have no port, and got the default one.
+    /// The addresses that were written without a port, and got the default one.
     pub without_port: Vec<Url>,
-    /// The number of machines that bootstrap the cluster.
-    pub founders: usize,
+    /// The number of initial members, which are the first machines of the list (`--cluster-size`).
+    pub cluster_size: usize,
 }
 
 impl Join {
+    /// Reads `--join` and `--cluster-size`.
+    ///
     /// # Errors
     /// An address is invalid, there are too few, or another flag names the members too.
     pub(crate) fn new(given: &Given, source: Source) -> Result<Join, Invalid> {
-        // Templates end lists with a comma, and write an entry a line.
+        // Empty entries are dropped, since templates often end a list with a comma or a line break.
         let mut words = given.words("join");
         words.retain(|word| !word.trim().is_empty());
         if words.is_empty() && given.has("join") && !given.words("join").is_empty() {
@@ -57,7 +59,7 @@ impl Join {
         let mut addresses = Vec::new();
         let mut without_port = Vec::new();
         for word in &words {
-            let url = Url::parse_list(&full(word, scheme))
+            let url = Url::parse_list(&complete_url(word, scheme))
                 .map_err(|message| Invalid::new(["join"], format!("--join: {message}")))?;
             for url in url {
                 if addresses.contains(&url) {
@@ -86,13 +88,12 @@ impl Join {
                     addresses.len()
                 ),
             )),
-            0 => Ok(Join { founders: addresses.len(), addresses, without_port }),
-            founders => Ok(Join { addresses, without_port, founders }),
+            0 => Ok(Join { cluster_size: addresses.len(), addresses, without_port }),
+            cluster_size => Ok(Join { addresses, without_port, cluster_size }),
         }
     }
 
-    /// The addresses whose port is a guess: the entry has none, and this machine does not use the default one. Such an entry may
-    /// mean this machine's port, and the default one may belong to another cluster on the same hosts.
+    /// The addresses whose port is uncertain: they were written without one, and this machine does not use the default port. The operator may have meant this machine's port, and the default port may belong to another cluster on the same hosts.
     pub fn guessed(&self, listened: &[Url], advertised: &[Url]) -> &[Url] {
         let has_default = |urls: &[Url]| urls.iter().any(|url| url.port == PEER_PORT);
         if has_default(listened) && has_default(advertised) { &[] } else { &self.without_port }
@@ -111,7 +112,7 @@ pub(super) fn scheme(given: &Given) -> &'static str {
 }
 
 /// Completes an address: `a` becomes `http://a:2380`.
-pub(super) fn full(word: &str, scheme: &str) -> String {
+pub(super) fn complete_url(word: &str, scheme: &str) -> String {
     let word = word.trim();
     if word.contains("://") {
         return word.to_owned();
@@ -144,13 +145,13 @@ mod tests {
             ("[::1]:3380", "http://[::1]:3380"),
             ("https://a:1", "https://a:1"),
         ] {
-            assert_eq!(full(word, "http"), url);
+            assert_eq!(complete_url(word, "http"), url);
             assert_eq!(has_port(word), !url.ends_with(":2380"), "{word}");
         }
     }
 
     #[test]
-    fn the_default_port_is_a_guess_on_a_machine_that_listens_on_another_one_or_advertises_it() {
+    fn the_default_port_is_uncertain_if_the_machine_uses_another() {
         let urls = |port| Url::parse_list(&format!("http://10.0.0.1:{port}")).expect("the URL is valid");
         let join = Join { without_port: urls(2380), ..Join::default() };
         for (listened, advertised, is_guess) in [(2380, 2380, false), (2382, 2380, true), (2380, 2382, true)]

@@ -10,13 +10,13 @@ use server::{PasswordSetup, RootPassword};
 
 use super::directories::Directories;
 use super::reading::{Reading, Refusal, home};
-use super::{Config, UNSET_ADVERTISE, cleaned, gates, idle, paths, secret};
+use super::{Config, UNSET_ADVERTISE, cleaned, gates, no_effect, paths, secret};
 use crate::flags::{self, Given, retired::deprecation};
 use crate::invalid::Invalid;
 use crate::line::Line;
 use crate::note::{Level, Note};
 
-/// The exit code for a setting that makes no sense, as for any other reason not to start.
+/// The exit code for an invalid setting. Any other failed start has the same code.
 pub const WRONG_SETTING: u8 = 1;
 
 /// Access to the system, replaced in tests.
@@ -54,8 +54,7 @@ impl System<'_> {
         ..System::EMPTY
     };
 
-    /// What a place holds. An unreadable `member` ranks with one that is being replaced: a start goes there unless another place
-    /// has a member, and then reports the error.
+    /// What a place contains. If its `member` directory cannot be read, it counts as a member that is being replaced. A start therefore chooses that place unless another one has a member, and then reports the error.
     pub(super) fn contents(&self, place: &Directories) -> Contents {
         let dir = place.files();
         let unreadable =
@@ -69,13 +68,13 @@ impl System<'_> {
 pub struct Loaded {
     /// Messages for the log.
     pub notes: Vec<Note>,
-    /// What to do.
-    pub verdict: Verdict,
+    /// What the process does next.
+    pub outcome: LoadOutcome,
 }
 
-/// What to do.
+/// What the process does after its settings were read.
 #[derive(Debug)]
-pub enum Verdict {
+pub enum LoadOutcome {
     /// Run a member.
     Serve(Box<Config>),
     /// Print the help.
@@ -86,7 +85,7 @@ pub enum Verdict {
     Refuse(Invalid),
     /// Print an error, and exit.
     Stop {
-        /// For standard error.
+        /// The text to print to standard error.
         stderr: String,
         /// The exit code.
         code: u8,
@@ -96,8 +95,8 @@ pub enum Verdict {
 /// Reads the command line, the environment and, if one is named, the file.
 pub fn load(line: &Line, env: &[(String, String)], system: &System) -> Loaded {
     let mut loaded = read(line, env, system);
-    if let Verdict::Refuse(Invalid { message, .. }) | Verdict::Stop { stderr: message, .. } =
-        &mut loaded.verdict
+    if let LoadOutcome::Refuse(Invalid { message, .. }) | LoadOutcome::Stop { stderr: message, .. } =
+        &mut loaded.outcome
     {
         *message = secrets::in_message(message);
     }
@@ -114,20 +113,20 @@ fn read(line: &Line, env: &[(String, String)], system: &System) -> Loaded {
             Refusal::Flags(Invalid { flags, message })
         })
     });
-    let (last, verdict) = match configured {
-        Ok((config, starting)) => (vec![running(args), starting], Verdict::Serve(Box::new(config))),
-        Err(Refusal::Stop(verdict)) => return Loaded { notes: Vec::new(), verdict },
-        Err(Refusal::Flags(invalid)) => (vec![running(args)], Verdict::Refuse(invalid)),
-        Err(Refusal::Stray(message)) => (vec![running(args)], Verdict::Refuse(Invalid::new([], message))),
+    let (last, outcome) = match configured {
+        Ok((config, starting)) => (vec![running(args), starting], LoadOutcome::Serve(Box::new(config))),
+        Err(Refusal::Stop(outcome)) => return Loaded { notes: Vec::new(), outcome },
+        Err(Refusal::Flags(invalid)) => (vec![running(args)], LoadOutcome::Refuse(invalid)),
+        Err(Refusal::Stray(message)) => (vec![running(args)], LoadOutcome::Refuse(Invalid::new([], message))),
         Err(Refusal::Shadowed(variable)) => {
             let message = "conflicting environment variable is shadowed by corresponding command-line flag \
                            (either unset environment variable or disable flag))";
             let note = Note::new(Level::Fatal, message).text("environment-variable", &variable);
-            (vec![note], Verdict::Stop { stderr: String::new(), code: WRONG_SETTING })
+            (vec![note], LoadOutcome::Stop { stderr: String::new(), code: WRONG_SETTING })
         }
     };
     notes.extend(last);
-    Loaded { notes, verdict }
+    Loaded { notes, outcome }
 }
 
 /// The lines that etcd logs for a refused setting.
@@ -150,7 +149,7 @@ fn configure(
         container.as_ref().map(|image| image.complete(given, *source, (&directories.data, found), notes));
     let root_password = supplied.transpose().map_err(|message| Invalid::new([], message))?.flatten();
     let (mut config, starting) = Config::new(given, *source, system, notes)?;
-    // They need not be UTF-8.
+    // The directories are set from the paths and not from the flags' text, since they need not be UTF-8.
     (config.member.data_dir, config.member.wal_dir) = (directories.data.clone(), directories.wal.clone());
     notes.extend(advice.iter().map(|advice| Note::new(Level::Warn, advice)));
     config.member.directory_warning = advice.take();
@@ -176,7 +175,7 @@ fn configure(
     Ok((config, starting))
 }
 
-/// The password without which no client is served. It is taken exactly as given, as by a client that gets the same variable.
+/// Reads `CAIRN_ROOT_PASSWORD`, which must be in effect before any client is served. The value is not cleaned, so that it matches what a client with the same variable sends.
 fn required_password(env: &[(String, String)]) -> Result<Option<RootPassword>, Invalid> {
     const VARIABLE: &str = "CAIRN_ROOT_PASSWORD";
     let setup = PasswordSetup { is_required: true, ..PasswordSetup::default() };
@@ -185,13 +184,13 @@ fn required_password(env: &[(String, String)]) -> Result<Option<RootPassword>, I
     password.transpose().map_err(|why| Invalid::new([], format!("{VARIABLE}: {why}")))
 }
 
-/// Names the flags that change nothing, with the reason.
+/// Returns a log message for each flag that has no effect, with the reason.
 fn without_effect(given: &Given) -> Vec<Note> {
     let mut notes = Vec::new();
     for flag in given.changed() {
         let reason = match flag.status {
             flags::Status::Accepted(reason) => Some(reason),
-            _ => idle::reason(flag.name, given),
+            _ => no_effect::reason(flag.name, given),
         };
         if let Some(reason) = reason {
             notes.push(
@@ -209,7 +208,7 @@ fn without_effect(given: &Given) -> Vec<Note> {
     notes
 }
 
-/// Logs the command line, without secrets.
+/// The log message with the command line, without secrets.
 fn running(args: &[String]) -> Note {
     Note::new(Level::Info, "Running: ").with("args", secrets::in_command_line(args.iter().cloned()))
 }

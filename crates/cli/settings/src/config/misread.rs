@@ -1,6 +1,6 @@
-//! Refuses a start whose member is where Cairn 0.5.0 and earlier have put it by misreading the settings.
+//! Refuses a start if the member's data are in a place that Cairn 0.5.0 and earlier chose by misreading the settings.
 //!
-//! No member runs under such a reading. Without the refusal, the same settings would start an empty member, or etcd's stale one.
+//! This release never starts a member from such a place. Without the refusal, the same settings would start an empty member, or the outdated one that etcd has left.
 
 use std::cmp::Reverse;
 use std::path::{Path, PathBuf, absolute};
@@ -8,21 +8,21 @@ use std::path::{Path, PathBuf, absolute};
 use super::directories::{Directories, find_member, shown};
 use super::load::System;
 
-/// How those releases arrived at other directories.
+/// How Cairn 0.5.0 and earlier arrived at other directories.
 #[derive(Clone, Debug)]
 pub(super) enum Misreading {
-    /// They followed a link before `..`, and replaced bytes that are not UTF-8.
+    /// Those releases followed a symbolic link before `..`, and replaced bytes that are not UTF-8.
     Path,
-    /// They took a first argument that ends in `/etcd` or `/cairn` for the name of the program.
+    /// Those releases mistook a first argument that ends in `/etcd` or `/cairn` for the name of the program, and dropped it.
     FirstArgument {
         /// The argument without its value.
         name: String,
-        /// In a container, the command `etcd` has kept root's password from taking effect.
+        /// Whether the misreading made a container's command look like `etcd`, so that `ETCD_ROOT_PASSWORD` had no effect.
         has_hidden_password: bool,
     },
 }
 
-/// `named` has the directories of the settings, unless those are invalid.
+/// Checks that no `misread` place has the member. `named` is the place that the settings really name, or `None` if they are invalid.
 ///
 /// # Errors
 /// One of the `misread` places has the member, or a second one. The message has the flags that open it.

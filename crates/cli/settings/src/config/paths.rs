@@ -1,6 +1,6 @@
-//! Paths that would create files with surprising names: `~/etcd.log`, which no shell has expanded, and `access-log: true`.
+//! Corrects path settings that would create files with surprising names: `~/etcd.log`, which no shell has expanded, and `access-log: true`, which would create a file named `true`.
 //!
-//! If such a file exists, an earlier start has created it, and it stays in use. `directories.rs` decides for a member's data.
+//! If such a file already exists, an earlier start has created it, and it stays in use. The data and WAL directories are handled in `directories.rs`.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ use crate::flags::{Given, Value};
 use crate::invalid::Invalid;
 use crate::note::{Level, Note};
 
-/// Replaces such paths by what they mean.
+/// Expands a leading `~` in all path flags, and turns a boolean `--access-log` into `stderr` or no log.
 ///
 /// # Errors
 /// A path begins with `~`, and `HOME` is not set.
@@ -43,7 +43,7 @@ pub(super) fn resolve(
                 .map_err(|why| Invalid::new([name], format!("--{name}={why}")))
         };
         let value = match given.value(Given::flag(name)) {
-            // It accepts a list.
+            // This flag is a comma-separated list of paths.
             Value::Text(paths) if name == "backup-key-file" => {
                 Value::Text(paths.split(',').map(&mut resolve).collect::<Result<Vec<_>, _>>()?.join(","))
             }
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_mean_what_was_intended_unless_an_earlier_start_has_used_them() {
+    fn paths_are_corrected_unless_the_literal_file_exists() {
         let home = Some("/home/a");
         for (name, path, existing, home, expected) in [
             ("key-file", "~/data", "", home, Some("/home/a/data")),

@@ -9,7 +9,7 @@ use datadir::Data;
 
 use super::directories::{self, Directories, Places};
 use super::image::Container;
-use super::load::{System, Verdict};
+use super::load::{System, LoadOutcome};
 use super::misread::{self, Misreading};
 use super::{Source, backups, cleaned, secret, strays, yaml};
 use crate::flags::{self, Given, Value, parse};
@@ -20,7 +20,7 @@ use crate::note::{Level, Note};
 /// The exit code for a flag that does not exist or does not parse. Service managers do not restart the member then.
 const WRONG_FLAG: u8 = 2;
 
-/// Cairn's flags that count beside a configuration file. To ignore one would upload clear text, open the peer port, or convert etcd's data.
+/// Cairn's flags that still apply when a configuration file is used. Ignoring one would upload unencrypted backups, leave the peer port unprotected, or convert etcd's data.
 const PROTECTIONS: [&str; 3] = ["backup-key-file", secret::FILE, "no-takeover"];
 
 /// The settings of a start, before they are checked.
@@ -33,7 +33,7 @@ pub(super) struct Reading<'a> {
     pub env: Vec<(String, String)>,
     pub container: Option<Container<'a>>,
     pub directories: Directories,
-    /// What to do if these are not the directories that the settings name.
+    /// The warning to log if `directories` are not the ones that the settings name.
     pub advice: Option<String>,
     /// Where earlier releases would have put the member instead.
     misread: Vec<(Directories, Misreading)>,
@@ -41,9 +41,9 @@ pub(super) struct Reading<'a> {
 
 /// Why no member starts.
 pub(super) enum Refusal {
-    /// The line asks for a text, or has an invalid flag.
-    Stop(Verdict),
-    /// The message about an argument that is no flag.
+    /// The command line requests the help or the version, or has a flag that does not parse.
+    Stop(LoadOutcome),
+    /// An argument is not a flag. Has the message.
     Stray(String),
     /// An invalid setting.
     Flags(Invalid),
@@ -51,7 +51,7 @@ pub(super) enum Refusal {
     Shadowed(String),
 }
 
-/// A message that is about no flag, or that names its line itself.
+/// Converts a message that concerns no single flag, or that already names its line in the file.
 impl From<String> for Refusal {
     fn from(message: String) -> Self {
         Refusal::Flags(Invalid::new([], message))
@@ -69,7 +69,7 @@ impl<'a> Reading<'a> {
         let reading = Self::of(line, env, system, notes);
         let (named, mut places) = match &reading {
             Ok(reading) => (Some(&reading.directories), reading.misread.clone()),
-            // The first argument can cause these errors, and the wrong remedy would start an empty member.
+            // A first argument that early releases dropped can cause these errors. The check still runs, since the obvious remedy could start an empty member.
             Err(Refusal::Stray(_) | Refusal::Shadowed(_)) => (None, Vec::new()),
             Err(Refusal::Stop(_) | Refusal::Flags(_)) => return reading,
         };
@@ -102,28 +102,28 @@ impl<'a> Reading<'a> {
         let clean = |system: &System, notes: &mut Vec<Note>| {
             (cleaned::arguments(&line.words, system, notes), cleaned::environment(&env, system, notes))
         };
-        let today = clean(system, notes);
-        let (mut given, source, file) = from_sources(&today.0, &today.1, system, notes)?;
+        let current = clean(system, notes);
+        let (mut given, source, file) = from_sources(&current.0, &current.1, system, notes)?;
         let mut all = vec![Directories::given(&given)];
         let read = |other: (Vec<String>, Vec<(String, String)>)| {
-            let sources = (other != today).then(|| from_sources(&other.0, &other.1, system, &mut Vec::new()));
+            let sources = (other != current).then(|| from_sources(&other.0, &other.1, system, &mut Vec::new()));
             Some(Directories::given(&sources?.ok()?.0))
         };
-        // An earlier start may have cleaned a value that now names a file, and etcd cleans nothing.
+        // Two other readings can lead to other directories. An earlier start may have cleaned a value that is now kept because a file with that name exists. And etcd cleans nothing.
         all.extend(read(clean(&System::EMPTY, &mut Vec::new())));
         let uncleaned = read((line.words.clone(), env));
         let image = container.as_ref().map(|container| container.may_use_bitnamis_directory(&given, source));
         let Places { chosen: directories, advice, misread } =
-            directories::resolve(&all, uncleaned, home(&today.1), image, system)?;
+            directories::resolve(&all, uncleaned, home(&current.1), image, system)?;
         notes.extend(
-            directories.overlooked(&given.text("name"), system).map(|text| Note::new(Level::Warn, &text)),
+            directories.nearby_member_warning(&given.text("name"), system).map(|text| Note::new(Level::Warn, &text)),
         );
         if directories != all[0] {
             let text = |path: &Path| Value::Text(path.display().to_string());
             given.put("data-dir", text(&directories.data));
             given.put("wal-dir", text(directories.wal.as_deref().unwrap_or(Path::new(""))));
         }
-        Ok(Reading { given, source, file, env: today.1, container, directories, advice, misread })
+        Ok(Reading { given, source, file, env: current.1, container, directories, advice, misread })
     }
 }
 
@@ -139,11 +139,11 @@ fn from_sources(
     notes: &mut Vec<Note>,
 ) -> Result<(Given, Source, String), Refusal> {
     let mut given = match parse::arguments(words.get(1..).unwrap_or_default(), notes) {
-        Err(message) => Err(Refusal::Stop(Verdict::Stop { stderr: message + "\n", code: WRONG_FLAG })),
-        Ok(parse::Parsed::Help) => Err(Refusal::Stop(Verdict::Help)),
-        Ok(parse::Parsed::Flags { stray: Some(stray), .. }) => Err(Refusal::Stray(stray_words(&stray))),
+        Err(message) => Err(Refusal::Stop(LoadOutcome::Stop { stderr: message + "\n", code: WRONG_FLAG })),
+        Ok(parse::Parsed::Help) => Err(Refusal::Stop(LoadOutcome::Help)),
+        Ok(parse::Parsed::Flags { stray: Some(stray), .. }) => Err(Refusal::Stray(stray_message(&stray))),
         Ok(parse::Parsed::Flags { given, .. }) if given.bool("version") => {
-            Err(Refusal::Stop(Verdict::Version))
+            Err(Refusal::Stop(LoadOutcome::Version))
         }
         Ok(parse::Parsed::Flags { given, .. }) => Ok(given),
     }?;
@@ -157,7 +157,7 @@ fn from_sources(
             .unwrap_or_default();
     }
     let source = if file.is_empty() {
-        let env = strays::without_variables(&of_flags(env, notes), &given, notes);
+        let env = strays::without_variables(&flag_variables(env, notes), &given, notes);
         parse::environment(&mut given, &env, notes).map_err(|error| match error {
             parse::EnvError::Shadowed(variable) => Refusal::Shadowed(variable),
             parse::EnvError::Invalid(invalid) => Refusal::Flags(invalid),
@@ -182,7 +182,7 @@ fn from_sources(
     Ok((given, source, file))
 }
 
-fn stray_words(stray: &str) -> String {
+fn stray_message(stray: &str) -> String {
     match stray {
         "gateway" | "grpc-proxy" => format!("{stray} has to come before all flags"),
         _ => format!("{stray:?} is not a valid flag"),
@@ -203,7 +203,7 @@ fn with_protections(mut file: Given, line: &Given, env: &[(String, String)], not
             used.push(flag.name);
         }
     }
-    // The variable of the backup key counts beside a file, so a near miss of it must be noticed there too.
+    // `ETCD_BACKUP_KEY_FILE` applies even with a configuration file, so a misspelling of it must be detected here too.
     let key_variable = flags::variable("backup-key-file");
     let is_near_miss = |name: &str| name != key_variable && backups::is_meant_as_key_file(name);
     let variables = env.iter().map(|(name, _)| name).filter(|name| name.starts_with("ETCD_"));
@@ -219,9 +219,8 @@ fn with_protections(mut file: Given, line: &Given, env: &[(String, String)], not
     file
 }
 
-/// Removes `ETCD_VERSION`, which some images set for their own use and which would be taken for the flag `--version`, and
-/// the secret, which has no flag.
-fn of_flags(env: &[(String, String)], notes: &mut Vec<Note>) -> Vec<(String, String)> {
+/// The environment without two variables that set no flag: the cluster secret, and `ETCD_VERSION`. Some images set the latter for their own use, and it would be mistaken for `--version`.
+fn flag_variables(env: &[(String, String)], notes: &mut Vec<Note>) -> Vec<(String, String)> {
     let is_version = |(name, value): &&(String, String)| name == "ETCD_VERSION" && !value.is_empty();
     if let Some((name, value)) = env.iter().find(is_version) {
         notes.push(

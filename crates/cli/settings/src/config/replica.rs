@@ -13,7 +13,7 @@ const SHORTEST_LAG: Duration = Duration::from_millis(100);
 /// The peer URLs of the sources; empty without `--replica-of`.
 ///
 /// # Errors
-/// An address is invalid, there is no source but this process, or another flag contradicts it.
+/// An address is invalid, the only source is this replica itself, or another flag conflicts with `--replica-of`.
 pub(super) fn sources(given: &Given) -> Result<Vec<String>, Invalid> {
     if given.duration("replica-max-lag")? < SHORTEST_LAG {
         return Err(Invalid::new(["replica-max-lag"], "--replica-max-lag must be at least 100ms"));
@@ -21,12 +21,12 @@ pub(super) fn sources(given: &Given) -> Result<Vec<String>, Invalid> {
     let words = given.words("replica-of");
     let mut sources: Vec<Url> = Vec::new();
     for word in words.iter().filter(|word| !word.trim().is_empty()) {
-        let urls = Url::parse_list(&join::full(word, join::scheme(given)));
+        let urls = Url::parse_list(&join::complete_url(word, join::scheme(given)));
         sources.extend(
             urls.map_err(|message| Invalid::new(["replica-of"], format!("--replica-of: {message}")))?,
         );
     }
-    // All replicas of one level may have the same list.
+    // The replica's own URLs are dropped, so that several replicas can share one list. The default advertised URL counts as its own only if it listens there.
     let own = [given.urls("initial-advertise-peer-urls"), given.urls("listen-peer-urls")];
     let is_default = |url: &Url| !given.has("initial-advertise-peer-urls") && !own[1].contains(url);
     sources.retain(|url| !own.iter().any(|own| own.contains(url)) || is_default(url));

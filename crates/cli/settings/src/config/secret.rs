@@ -13,19 +13,19 @@ use crate::flags::Given;
 use crate::invalid::Invalid;
 use crate::note::{Level, Note};
 
-/// The variable with the secret itself. It counts beside `--config-file` too, which has no key for it.
+/// The variable with the secret itself. It applies even with `--config-file`, which has no key for the secret.
 pub const VARIABLE: &str = "ETCD_CLUSTER_SECRET";
 
-/// What stands for that variable among flags.
+/// The name under which an [`Invalid`] reports the variable, which has no flag.
 const NAME: &str = "cluster-secret";
 
-/// The flag with the path of a file.
+/// The flag with the path of the secret's file.
 pub const FILE: &str = "cluster-secret-file";
 
 /// Reads the secret, if there is one.
 ///
 /// # Errors
-/// It is given twice, its file cannot be read, or it is unfit. No message contains it.
+/// Both the variable and the flag are set, the file cannot be read, or the secret is invalid. No message contains the secret.
 pub fn read(
     given: &Given,
     env: &[(String, String)],
@@ -61,7 +61,7 @@ fn parse(text: &str, source: &str) -> Result<Secret, String> {
     Secret::parse(text).map_err(|why| format!("{source} does not contain a valid cluster secret: {why}"))
 }
 
-/// Reports skipped comments, and secrets that may admit more than the operator intends.
+/// Adds log messages if comment lines in the secret were skipped, or if several secrets are accepted.
 pub fn review(secret: &Secret, notes: &mut Vec<Note>) {
     if secret.comments() > 0 {
         let message = "ignoring comment lines in the cluster secret";
@@ -74,18 +74,18 @@ pub fn review(secret: &Secret, notes: &mut Vec<Note>) {
     }
 }
 
-/// Warnings of a peer port that accepts others than the members.
+/// The warnings for a peer port that accepts connections from others than the members.
 pub fn warnings(config: &Config) -> Vec<Note> {
     let mut notes = Vec::new();
     let warn = |message: &str| Note::new(Level::Warn, message).text("advice", ADVICE);
-    let is_far = |url: &Url| url.socket_addr().is_some_and(|address| !address.ip().is_loopback());
+    let is_remote = |url: &Url| url.socket_addr().is_some_and(|address| !address.ip().is_loopback());
     let (peers, clients) = (&config.security.peer, &config.security.client);
     if config.member.duties.secret.is_set() {
         return notes;
     }
     // As in etcd, a trusted CA alone makes certificates mandatory.
     let checks_certificates = peers.client_cert_auth || peers.trusted_ca_file.is_some();
-    if config.listen_peer_urls.iter().any(|url| is_far(url) && !(url.is_secure() && checks_certificates)) {
+    if config.listen_peer_urls.iter().any(|url| is_remote(url) && !(url.is_secure() && checks_certificates)) {
         notes.push(warn(
             "the peer port is protected neither by client certificates nor by a cluster secret: anyone who can \
              connect to it can act as a member, and so read and change all data",
@@ -108,7 +108,7 @@ pub fn warnings(config: &Config) -> Vec<Note> {
 /// How to restrict the peer port to the members.
 const ADVICE: &str = "set the same ETCD_CLUSTER_SECRET on all members, and restart them one at a time";
 
-/// Warns of a file that every user of the machine can read.
+/// A warning if every user of the machine can read the secret's file.
 pub fn check_file(config: &Config) -> Option<Note> {
     let path = config.cluster_secret_file.as_ref()?;
     let mode = std::fs::metadata(path).ok()?.permissions().mode();

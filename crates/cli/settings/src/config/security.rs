@@ -9,15 +9,15 @@ use crate::invalid::Invalid;
 /// TLS for clients and for peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Security {
-    /// `--cert-file` and so on.
+    /// TLS for the client ports: `--cert-file` and the related flags.
     pub client: Settings,
-    /// `--peer-cert-file` and so on.
+    /// TLS for the peer ports: `--peer-cert-file` and the related flags.
     pub peer: Settings,
     /// `--auto-tls`: create a self-signed certificate for clients if none is given.
     pub auto_client: bool,
-    /// `--peer-auto-tls`.
+    /// `--peer-auto-tls`: create a self-signed certificate for peers if none is given.
     pub auto_peer: bool,
-    /// True if a client of `--listen-metrics-urls` must connect from an address in its certificate. Only a file can
+    /// True if a client of `--listen-metrics-urls` must connect from an address in its certificate. Only a configuration file can
     /// disable it (`client-transport-security.skip-client-san-verification`).
     pub check_metrics_addresses: bool,
     /// `--self-signed-cert-validity`, in years.
@@ -25,8 +25,10 @@ pub struct Security {
 }
 
 impl Security {
+    /// Reads the TLS flags.
+    ///
     /// # Errors
-    /// An unknown version or cipher suite, or a contradiction.
+    /// A TLS version or a cipher suite is unknown, or the flags contradict each other.
     pub(crate) fn new(given: &Given, source: Source) -> Result<Security, Invalid> {
         let min = Version::parse(&given.text("tls-min-version")).map_err(Invalid::of("tls-min-version"))?;
         let max = Version::parse(&given.text("tls-max-version")).map_err(Invalid::of("tls-max-version"))?;
@@ -65,7 +67,7 @@ impl Security {
             check_addresses: !given.bool("peer-skip-client-san-verification"),
             ..family(given, "peer-", &both)
         };
-        // In a file, 0 counts as not given.
+        // In a configuration file, a validity of 0 means the default of one year.
         let least = if source == Source::File { 1 } else { 0 };
         Ok(Security {
             client,
@@ -78,7 +80,7 @@ impl Security {
     }
 }
 
-/// The flags that exist both for clients and for peers.
+/// Reads the flags that exist both for clients and for peers. `prefix` is empty or `peer-`.
 fn family(given: &Given, prefix: &str, both: &Settings) -> Settings {
     let file = |name: &str| file(given, &format!("{prefix}{name}"));
     Settings {

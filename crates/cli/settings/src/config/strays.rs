@@ -1,12 +1,11 @@
-//! Variables and keys of the configuration file that only happen to have the name of one of Cairn's own flags.
+//! Ignores variables and configuration keys that have the name of one of Cairn's own flags only by coincidence.
 //!
-//! etcd ignores them, so start scripts use names such as `ETCD_CLUSTER_SIZE` for their own purposes. One that can have no effect is
-//! dropped with a warning. On the command line it is still an error, as it is in etcd.
+//! etcd ignores those names, so start scripts use variables such as `ETCD_CLUSTER_SIZE` for their own purposes. If such a setting could have no effect in Cairn, it is dropped with a warning instead of preventing the start. On the command line it is still an error, as it is in etcd.
 
 use crate::flags::{self, FLAGS, Given, Value};
 use crate::note::{Ignored, Level, Note};
 
-/// The environment without such variables. Their values are not parsed.
+/// The environment without the variables that can have no effect. Their values are not parsed.
 pub(super) fn without_variables(
     env: &[(String, String)],
     given: &Given,
@@ -29,7 +28,7 @@ pub(super) fn without_variables(
     kept
 }
 
-/// Removes such keys from the settings of a file.
+/// Removes the keys that can have no effect from the settings of a configuration file.
 pub(super) fn remove_keys(given: &mut Given, notes: &mut Vec<Note>) {
     let all = given.clone();
     for name in all.names() {
@@ -50,7 +49,7 @@ fn warning(name: &str, reason: &'static str) -> Note {
 /// Why a flag can have no effect. `setting` returns the values of the flags that are set.
 fn reason(flag: &str, setting: &dyn Fn(&str) -> Option<String>) -> Option<&'static str> {
     let is_set = |flag: &str| setting(flag).is_some();
-    // A complete list of founders is meant for Cairn, and to ignore it could found a second cluster.
+    // A complete list of initial members is meant for Cairn, and ignoring it could create a second cluster.
     let is_list = setting("join").is_some_and(|join| join.contains(','));
     let is_complete = is_list || setting("cluster-size").is_some_and(|size| size == "1");
     let has_members = ["initial-cluster", "discovery-srv", "discovery-endpoints"].into_iter().any(is_set);
@@ -69,7 +68,7 @@ fn reason(flag: &str, setting: &dyn Fn(&str) -> Option<String>) -> Option<&'stat
     }
 }
 
-/// The value of a flag for text, words or a number, unless that is its default.
+/// The value of a text, list or number flag as text; `None` if the flag has its default or is empty.
 fn text(given: &Given, name: &str) -> Option<String> {
     let flag = given.changed().find(|flag| flag.name == name)?;
     match given.value(flag) {

@@ -8,7 +8,7 @@
 use std::io;
 use std::path::Path;
 
-use super::load::{Loaded, System, Verdict, WRONG_SETTING, load, refusal_notes};
+use super::load::{Loaded, System, LoadOutcome, WRONG_SETTING, load, refusal_notes};
 use crate::invalid::Invalid;
 use crate::line::Line;
 use crate::note::Note;
@@ -43,19 +43,19 @@ fn loaded(case: &str) -> Loaded {
 }
 
 fn run(case: &str) -> String {
-    let Loaded { notes, verdict } = loaded(case);
+    let Loaded { notes, outcome } = loaded(case);
     let mut out: String = notes.iter().filter(|note| !is_always_there(note)).map(show).collect();
-    match verdict {
-        Verdict::Help | Verdict::Version => out += &format!("{verdict:?}\n"),
-        Verdict::Refuse(invalid) => {
+    match outcome {
+        LoadOutcome::Help | LoadOutcome::Version => out += &format!("{outcome:?}\n"),
+        LoadOutcome::Refuse(invalid) => {
             out.extend(refusal_notes(&invalid.message).iter().map(show));
             out += &format!("exit {WRONG_SETTING}\n");
         }
-        Verdict::Stop { stderr, code } => {
+        LoadOutcome::Stop { stderr, code } => {
             out += &stderr.lines().take(2).map(|line| format!("stderr: {line}\n")).collect::<String>();
             out += &format!("exit {code}\n");
         }
-        Verdict::Serve(config) => {
+        LoadOutcome::Serve(config) => {
             let default = format!("{:#?}", defaults());
             let config_text = format!("{config:#?}");
             out += &difference(&default, &config_text);
@@ -78,8 +78,8 @@ fn is_always_there(note: &Note) -> bool {
 
 fn defaults() -> super::Config {
     let system = System::EMPTY;
-    match load(&Line::read(&[], |_| false), &[], &system).verdict {
-        Verdict::Serve(config) => *config,
+    match load(&Line::read(&[], |_| false), &[], &system).outcome {
+        LoadOutcome::Serve(config) => *config,
         _ => panic!("without flags there is a configuration"),
     }
 }
@@ -177,7 +177,7 @@ fn the_refusal_of_a_key_names_its_line() {
             let system = System { read: &read, is_own_host: &|_| true, ..System::EMPTY };
             let line = Line::read(&["cairn", "--config-file=c.yml"].map(str::to_owned), |_| false);
             // The directories are chosen among several readings of the settings, before the checks.
-            if let Verdict::Refuse(invalid) = load(&line, &[], &system).verdict
+            if let LoadOutcome::Refuse(invalid) = load(&line, &[], &system).outcome
                 && !(["data-dir", "wal-dir", "name"].contains(&flag.name) && value.starts_with('~'))
             {
                 assert!(invalid.message.starts_with("c.yml, line 2"), "{file}\n{invalid:?}");
@@ -202,9 +202,9 @@ fn removed_flags_are_unknown() {
         );
         assert!(refused.ends_with("exit 2\n"), "{refused}");
         let variable = crate::flags::variable(name);
-        let passed_over = run(&format!("{variable}=http://h:1\ncairn --data-dir=x"));
+        let ignore_later_document = run(&format!("{variable}=http://h:1\ncairn --data-dir=x"));
         let message = format!("warn unrecognized environment variable environment-variable={variable:?}\n");
-        assert!(passed_over.contains(&message), "{passed_over}");
+        assert!(ignore_later_document.contains(&message), "{ignore_later_document}");
     }
 }
 
@@ -221,8 +221,8 @@ fn passwords_are_not_logged() {
     ] {
         let args: Vec<String> = format!("cairn --data-dir=x {flags}").split(' ').map(str::to_owned).collect();
         let system = System::EMPTY;
-        let Loaded { notes, verdict } = load(&Line::read(&args, |_| false), &[], &system);
-        assert!(matches!(verdict, Verdict::Serve(_)), "{flags}");
+        let Loaded { notes, outcome } = load(&Line::read(&args, |_| false), &[], &system);
+        assert!(matches!(outcome, LoadOutcome::Serve(_)), "{flags}");
         let log: String = notes.iter().map(show).collect();
         assert!(log.contains("***") && !log.contains("hunter2"), "{log}");
     }
@@ -245,9 +245,9 @@ fn no_address_is_logged_or_refused_with_its_password() {
                 format!("{}={value}\ncairn", crate::flags::variable(name)),
                 format!("cairn --config-file=c.yml\n{name}: {value}"),
             ] {
-                let Loaded { notes, verdict } = loaded(&case);
+                let Loaded { notes, outcome } = loaded(&case);
                 let error =
-                    if matches!(verdict, Verdict::Serve(_)) { String::new() } else { format!("{verdict:?}") };
+                    if matches!(outcome, LoadOutcome::Serve(_)) { String::new() } else { format!("{outcome:?}") };
                 let log: String = notes.iter().map(show).chain([error]).collect();
                 assert!(!log.contains("hunter2"), "{case}: {log}");
             }
@@ -262,7 +262,7 @@ fn a_near_miss_of_the_backup_key_is_noticed_in_each_source() {
         "cairn --config-file=c.yml\nbackup-url: file:///backups\nbackup-keyfile: /key",
         "ETCD_BACKUP_KEYFILE=/key\ncairn --config-file=c.yml\nbackup-url: file:///backups",
     ] {
-        let Verdict::Serve(config) = loaded(case).verdict else { panic!("{case}") };
+        let LoadOutcome::Serve(config) = loaded(case).outcome else { panic!("{case}") };
         assert!(config.member.backup.unwrap().flags().key.wants_encryption(), "{case}");
     }
 }
@@ -281,8 +281,8 @@ fn a_key_in_the_place_of_its_path_is_not_logged() {
         (vec![], vec![variable]),
     ] {
         let args: Vec<String> = ["cairn".to_owned()].into_iter().chain(args).collect();
-        let Loaded { notes, verdict } = load(&Line::read(&args, |_| false), &env, &system);
-        let (Verdict::Stop { stderr, .. } | Verdict::Refuse(Invalid { message: stderr, .. })) = verdict
+        let Loaded { notes, outcome } = load(&Line::read(&args, |_| false), &env, &system);
+        let (LoadOutcome::Stop { stderr, .. } | LoadOutcome::Refuse(Invalid { message: stderr, .. })) = outcome
         else {
             panic!("{args:?}")
         };

@@ -100,7 +100,7 @@ impl Url {
         matches!(self.scheme, Scheme::Https | Scheme::Unixs)
     }
 
-    /// True unless the port is any free one.
+    /// False if the port is 0, which selects any free port.
     pub fn is_fixed(&self) -> bool {
         self.port != 0 || matches!(self.scheme, Scheme::Unix | Scheme::Unixs)
     }
@@ -115,6 +115,8 @@ impl Url {
         host.parse().ok().map(|host: IpAddr| SocketAddr::new(host, self.port))
     }
 
+    /// Checks that the URL can be a listen URL.
+    ///
     /// # Errors
     /// etcd's message if the URL has a host name, so that nothing can listen at it.
     pub fn check_bind(&self) -> Result<(), String> {
@@ -125,6 +127,8 @@ impl Url {
         }
     }
 
+    /// Checks that the URL can be advertised.
+    ///
     /// # Errors
     /// etcd's message if the URL has no host, so that it cannot be advertised.
     pub fn check_host(&self) -> Result<(), String> {
@@ -161,7 +165,7 @@ impl fmt::Display for Url {
 /// and may lack the port. Pages without an origin of their own send `null`, and some files send `file://`.
 ///
 /// # Errors
-/// No browser sends this text.
+/// The text is not an origin that a browser could send.
 pub fn parse_origin(text: &str) -> Result<String, String> {
     let text = text.trim();
     if let Ok(url) = Url::parse(text) {
@@ -193,7 +197,7 @@ pub fn strings(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }
 
-/// Splits a URL at the first colon. The scheme is empty if the text before the colon is no scheme.
+/// Splits a URL at the first colon. The scheme is empty if the text before the colon is not a valid scheme.
 fn split_scheme(text: &str) -> Result<(&str, &str), String> {
     let Some((scheme, rest)) = text.split_once(':') else { return Ok(("", text)) };
     let mut letters = scheme.bytes();

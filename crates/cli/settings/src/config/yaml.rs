@@ -1,9 +1,6 @@
 //! Reads `--config-file`: a YAML mapping of flags, some of them in sections.
 //!
-//! A file that etcd reads means the same here, or the error names its line (`tree.rs`). Values that etcd rejects are accepted if their meaning
-//! is clear (`value.rs`). Keys are case-insensitive, and a key without a value counts as absent. An unknown key logs
-//! a warning, as etcd ignores it. In sections about certificates and passwords it is an error, since access would not
-//! be restricted as intended.
+//! A file that etcd accepts has the same meaning here, or else the error names its line (`tree.rs`). Values that etcd rejects are accepted if their meaning is clear (`value.rs`). Keys are case-insensitive, and a key without a value counts as absent. An unknown key causes only a warning, since etcd ignores it. In the sections for certificates and passwords it is an error, since access would not be restricted as intended.
 
 mod text;
 mod tree;
@@ -13,7 +10,7 @@ use crate::flags::{self, Flag, Given, nearest::nearest, retired::Retired};
 use crate::note::{Ignored, Level, Note};
 use tree::{Data, Documents, Entry, Node};
 
-/// The keys with sections, by path.
+/// The paths of the keys whose value is a section.
 const SECTIONS: [&str; 7] = [
     CLIENT,
     PEER,
@@ -30,7 +27,7 @@ const SECURE: [&str; 4] = [CLIENT, PEER, "discovery-config.client.secure", "disc
 const CLIENT: &str = "client-transport-security";
 const PEER: &str = "peer-transport-security";
 
-/// Keys of both sections for certificates that etcd's samples had up to version 3.3. It passes over them.
+/// Keys that etcd's sample files had up to version 3.3. etcd now ignores them, so they are not errors.
 const WITHOUT_EFFECT: [&str; 2] = ["client-transport-security.ca-file", "peer-transport-security.ca-file"];
 
 /// The keys in sections other than those for certificates, by path, with their flags.
@@ -56,7 +53,7 @@ const IN_SECTIONS: [(&str, &str); 19] = [
     ("discovery-config.client.auth.token", "discovery-auth-token"),
 ];
 
-/// The keys of both sections for certificates, with their flags.
+/// The keys of the two sections for certificates, each with its flag for clients and its flag for peers.
 const CERTIFICATES: [(&str, &str, &str); 11] = [
     ("cert-file", "cert-file", "peer-cert-file"),
     ("key-file", "key-file", "peer-key-file"),
@@ -76,13 +73,13 @@ const CERTIFICATES: [(&str, &str, &str); 11] = [
     ("crl-file", "client-crl-file", "peer-crl-file"),
 ];
 
-const PASSED_OVER: &str =
+const LATER_DOCUMENTS_IGNORED: &str =
     "settings after the line `---` are ignored, because only the first YAML document is read";
 
 /// Parses the file. `path` is for messages.
 ///
 /// # Errors
-/// The file is no YAML, a value is invalid, or a key in a section about certificates or passwords is unknown.
+/// The file is not valid YAML, a value is invalid, or a key in a section for certificates or passwords is unknown.
 pub(crate) fn read(path: &str, bytes: &[u8], notes: &mut Vec<Note>) -> Result<Given, String> {
     let in_file = |(line, message)| format!("{path}, line {line}: {message}");
     let text = text::decode(bytes).map_err(in_file)?;
@@ -93,7 +90,7 @@ pub(crate) fn read(path: &str, bytes: &[u8], notes: &mut Vec<Note>) -> Result<Gi
     while let Some(other) =
         documents.next().or_else(|fault| reader.unparsed(&text, &root, fault)).map_err(in_file)?
     {
-        reader.passed_over(&other).map_err(in_file)?;
+        reader.ignore_later_document(&other).map_err(in_file)?;
     }
     Ok(reader.given)
 }
@@ -124,20 +121,20 @@ impl Reader<'_> {
     }
 
     /// Warns of a second document, which etcd ignores too.
-    fn passed_over(&mut self, root: &Node) -> Result<(), Fault> {
+    fn ignore_later_document(&mut self, root: &Node) -> Result<(), Fault> {
         let entries = match &root.data {
             Data::Null => return Ok(()),
             Data::Map(entries) => entries.as_slice(),
             _ => &[],
         };
         if let Some(entry) = entries.iter().find(|entry| SECURE.contains(&entry.key.as_str())) {
-            return Err((entry.line, format!("{}: {PASSED_OVER}; remove the line `---`", entry.name)));
+            return Err((entry.line, format!("{}: {LATER_DOCUMENTS_IGNORED}; remove the line `---`", entry.name)));
         }
-        self.notes.push(Note::new(Level::Warn, PASSED_OVER).with("line", root.line));
+        self.notes.push(Note::new(Level::Warn, LATER_DOCUMENTS_IGNORED).with("line", root.line));
         Ok(())
     }
 
-    /// Warns of an error after the end of the first document, which etcd never parses, and ends the file there.
+    /// Handles a syntax error. If it lies after the first document, which is all that etcd parses, this only warns and stops reading. Otherwise it returns the error.
     fn unparsed<T>(&mut self, text: &str, first: &Node, fault: Fault) -> Result<Option<T>, Fault> {
         let is_end = |line: &str| matches!(line.split([' ', '\t']).next(), Some("---" | "..."));
         let mut rest = (1..).zip(text.lines()).skip_while(|(at, line)| *at <= first.line || !is_end(line));
@@ -147,7 +144,7 @@ impl Reader<'_> {
         {
             return Err(fault);
         }
-        self.notes.push(Note::new(Level::Warn, PASSED_OVER).with("line", end).text("error", &fault.1));
+        self.notes.push(Note::new(Level::Warn, LATER_DOCUMENTS_IGNORED).with("line", end).text("error", &fault.1));
         Ok(None)
     }
 
@@ -241,7 +238,7 @@ impl Reader<'_> {
         if let Some(section) = nearest(path, SECURE) {
             return Err(format!("no such section; did you mean {section}?"));
         }
-        // Files often hold mappings for merge keys under such names.
+        // Keys that begin with `x-` conventionally hold mappings for merge keys, so they cause no warning.
         if !path.starts_with("x-") {
             let message = format!("unknown key in the configuration file{}", hint(path));
             let note = Note::new(Level::Warn, &message).text("key", path).with("line", entry.line);

@@ -2,7 +2,7 @@
 
 /// The name in `known` that differs from `word` by one edit, or by a few if it is long.
 pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    // Words are often joined by other characters.
+    // Underscores, dots and spaces are often typed in place of dashes.
     let plain = |word: &str| word.to_ascii_lowercase().replace(['_', '.', ' '], "-");
     let word = plain(word);
     let distance = |known: &str| strsim::damerau_levenshtein(&word, known);

@@ -1,6 +1,6 @@
 //! Numbers, booleans and durations on the command line, in Go's spelling and with etcd's error messages.
 
-/// etcd's message for text that is no number, boolean or duration.
+/// etcd's message for text that is not a number, boolean or duration.
 const SYNTAX: &str = "parse error";
 /// etcd's message for a number that is too large or too small.
 const RANGE: &str = "value out of range";
@@ -9,7 +9,7 @@ const RANGE: &str = "value out of range";
 /// or `0`. Digits may be separated by underscores.
 ///
 /// # Errors
-/// etcd's message if `text` is no integer or not in `min..=max`.
+/// etcd's message if `text` is not an integer or not in `min..=max`.
 pub(crate) fn integer(text: &str, min: i128, max: i128) -> Result<i128, &'static str> {
     let (negative, digits) = match text.as_bytes().first() {
         Some(b'-') if min < 0 => (true, &text[1..]),

@@ -2,9 +2,9 @@
 //!
 //! | written                 | means                                                             |
 //! | ----------------------- | ----------------------------------------------------------------- |
-//! | `-x v`, `--x v`         | the same, whatever `v` looks like                                 |
-//! | `-x=v`, `--x=v`         | the same                                                          |
-//! | `--b`                   | true, for a yes-or-no flag, which never takes the next argument   |
+//! | `-x v`, `--x v`         | `x` is `v`, even if `v` looks like a flag                         |
+//! | `-x=v`, `--x=v`         | `x` is `v`                                                        |
+//! | `--b`                   | true, for a boolean flag, which never consumes the next argument  |
 //! | `--x=1 --x=2`           | 2                                                                 |
 //! | `--` or a bare word     | the end of the flags; whatever follows is refused                 |
 //! | `-h`, `-help`, `--help` | help, at once, even if something wrong follows                    |
@@ -22,7 +22,7 @@ use crate::note::{Ignored, Level, Note};
 pub(crate) enum Parsed {
     /// A request for help. It takes precedence.
     Help,
-    /// The flags, and the first argument that is no flag.
+    /// The flags, and the first argument that is not a flag.
     Flags { given: Given, stray: Option<String> },
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn arguments(args: &[String], notes: &mut Vec<Note>) -> Result<Parsed
         };
         let set = match (flag, retired) {
             (Some(flag), _) => flag.parse(value).map(|value| given.set(flag, value)),
-            (_, Some(retired)) if retired.is_missed(value) => {
+            (_, Some(retired)) if retired.requests_removed_feature(value) => {
                 let hint = match name {
                     "proxy" => "The v2 proxy is not supported. Use `cairn grpc-proxy start`.".to_owned(),
                     _ => format!("The v2 API is not supported. Remove --{name}."),
@@ -158,11 +158,11 @@ pub(crate) fn environment(
         used.push(variable);
     }
     for (name, value) in env.iter().filter(|(_, value)| !value.is_empty()) {
-        let Some(retired) = old(name).filter(|retired| !retired.is_missed(value)) else { continue };
+        let Some(retired) = old(name).filter(|retired| !retired.requests_removed_feature(value)) else { continue };
         // The current name takes precedence.
         let set = if retired.is_given(given) { Ok(()) } else { retired.set(given, value) };
         if set.is_err() {
-            // It is reported as unrecognized, as by etcd.
+            // The variable is reported as unrecognized below, as etcd does.
             continue;
         }
         notes.push(retired.note(name));
@@ -178,7 +178,7 @@ pub(crate) fn environment(
     wrong.map_or(Ok(()), |invalid| Err(EnvError::Invalid(invalid)))
 }
 
-/// The warning about a variable that sets no flag. etcd also logs its value, which may be a secret of a wrapper script.
+/// The warning about a variable that sets no flag. Unlike etcd, this omits the value, which may be a secret of a wrapper script.
 pub(crate) fn unrecognized(variable: &str) -> Note {
     let note =
         Note::new(Level::Warn, "unrecognized environment variable").text("environment-variable", variable);

@@ -1,8 +1,7 @@
-//! Hands the values of flags to the crates that use them.
+//! Fills the settings structs of other crates from the flags, by acting as a serde deserializer.
 //!
 //! A crate declares its settings as a struct that derives `Deserialize`, each field with the name of its flag. So a new
-//! flag is a row in `table.rs` and a field, and nothing copies values from one struct to the next. A field whose name is
-//! no flag's holds another such struct.
+//! flag is a row in `table.rs` and a field, and nothing copies values from one struct to the next. A field that is not named after a flag must be another such struct.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -30,10 +29,10 @@ impl Given {
     }
 }
 
-/// All flags, as a struct.
+/// Deserializes a struct from the flags that its fields name.
 struct Settings<'a> {
     given: &'a Given,
-    /// The field that is being read.
+    /// The field that is being read, so that an error can name its flag.
     last: &'a Cell<&'static str>,
 }
 
@@ -60,7 +59,7 @@ impl<'de> Deserializer<'de> for Settings<'_> {
     }
 }
 
-/// One of them.
+/// Deserializes one field, from its flag or as a nested struct.
 struct Field<'a> {
     name: &'static str,
     given: &'a Given,
@@ -72,8 +71,8 @@ impl Field<'_> {
         find(self.name).unwrap_or_else(|| panic!("no flag --{} in the table", self.name))
     }
 
-    /// The value of a flag that counts something.
-    fn natural(&self) -> Result<u64, Error> {
+    /// The value of a numeric flag that must not be negative.
+    fn non_negative(&self) -> Result<u64, Error> {
         let number = self.given.number(self.name);
         u64::try_from(number)
             .map_err(|_| Error::custom(format!("--{} must be >=0 (set to {number})", self.name)))
@@ -81,8 +80,8 @@ impl Field<'_> {
 
     fn duration(&self) -> Result<Duration, Error> {
         match self.flag().kind {
-            Kind::Millis => self.natural().map(Duration::from_millis),
-            Kind::Seconds => self.natural().map(Duration::from_secs),
+            Kind::Millis => self.non_negative().map(Duration::from_millis),
+            Kind::Seconds => self.non_negative().map(Duration::from_secs),
             _ => self.given.duration(self.name).map_err(|invalid| Error::custom(invalid.message)),
         }
     }
@@ -117,16 +116,16 @@ impl<'de> Deserializer<'de> for Field<'_> {
         visitor.visit_i64(i64::try_from(number).unwrap_or(limit))
     }
 
-    /// Also for `usize`.
+    /// serde calls this for `usize` too.
     fn deserialize_u64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_u64(self.natural()?)
+        visitor.visit_u64(self.non_negative()?)
     }
 
     fn deserialize_u32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_u32(u32::try_from(self.natural()?).unwrap_or(u32::MAX))
+        visitor.visit_u32(u32::try_from(self.non_negative()?).unwrap_or(u32::MAX))
     }
 
-    /// An empty text stands for nothing.
+    /// An empty text becomes `None`.
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.given.value(self.flag()) {
             Value::Text(text) if text.is_empty() => visitor.visit_none(),
@@ -149,7 +148,7 @@ impl<'de> Deserializer<'de> for Field<'_> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        // What serde knows of the standard library's type.
+        // serde describes `std::time::Duration` as a struct with these fields.
         if name == "Duration" && fields == ["secs", "nanos"] {
             let duration = self.duration()?;
             let parts = [duration.as_secs(), u64::from(duration.subsec_nanos())];
@@ -236,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn negative_values_are_refused_where_they_mean_nothing() {
+    fn negative_counts_and_durations_are_refused() {
         let read = |name, value| given(&[(name, value)]).read::<All>().unwrap_err().message;
         assert_eq!(read("max-learners", "-5"), "--max-learners must be >=0 (set to -5)");
         assert_eq!(

@@ -13,7 +13,7 @@ pub(crate) enum Retired {
     Gate(&'static str),
     /// A log level: the flag is `--debug`.
     Debug,
-    /// Nothing. A value other than this one asks for the removed feature; with None, no value does.
+    /// The feature was removed without a replacement. Has the kind of the flag's value, and the only value that does not request the feature, or `None` if every value is harmless.
     Gone(Kind, Option<&'static str>),
 }
 
@@ -46,15 +46,15 @@ impl Retired {
         let gone =
             || GONE.iter().find(|(old, ..)| *old == name).map(|(_, kind, only)| Retired::Gone(*kind, *only));
         let renamed = || {
-            let today =
+            let replacement =
                 if name == "log-output" { "log-outputs" } else { name.strip_prefix("experimental-")? };
-            find(today).filter(|flag| !flag.is_gone()).map(Retired::Renamed)
+            find(replacement).filter(|flag| !flag.is_gone()).map(Retired::Renamed)
         };
         let debug = || (name == "debug").then_some(Retired::Debug);
         gate.or_else(gone).or_else(renamed).or_else(debug)
     }
 
-    /// The kind of its value.
+    /// The kind of the removed flag's value.
     pub(crate) fn kind(self) -> Kind {
         match self {
             Retired::Renamed(flag) => flag.kind,
@@ -63,7 +63,7 @@ impl Retired {
         }
     }
 
-    /// The flag that replaces it.
+    /// The flag that replaces the removed one.
     pub(crate) fn flag(self) -> Option<&'static Flag> {
         match self {
             Retired::Renamed(flag) => Some(flag),
@@ -82,8 +82,8 @@ impl Retired {
         }
     }
 
-    /// True if the value asks for a removed feature.
-    pub(crate) fn is_missed(self, value: &str) -> bool {
+    /// True if `value` requests a removed feature.
+    pub(crate) fn requests_removed_feature(self, value: &str) -> bool {
         matches!(self, Retired::Gone(_, Some(only)) if only != value)
     }
 
@@ -106,13 +106,13 @@ impl Retired {
 
     /// The warning about the flag, which was given as `name`.
     pub(crate) fn note(self, name: &str) -> Note {
-        let today = match self {
+        let replacement = match self {
             Retired::Renamed(flag) => format!("Cairn treats it as --{}", flag.name),
             Retired::Gate(gate) => format!("Cairn treats it as the feature gate {gate}"),
             Retired::Debug => "Cairn treats the value true as --log-level=debug".to_owned(),
             Retired::Gone(..) => "it has no effect".to_owned(),
         };
-        Note::new(Level::Warn, &format!("{name} does not exist in etcd 3.7; {today}"))
+        Note::new(Level::Warn, &format!("{name} does not exist in etcd 3.7; {replacement}"))
     }
 }
 

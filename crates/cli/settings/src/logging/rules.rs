@@ -66,10 +66,10 @@ impl Rules {
                 },
                 "maxage" => rules.max_days = positive(number("maxage", value)?),
                 "maxbackups" => rules.max_files = positive(number("maxbackups", value)?),
-                "localtime" => rules.local_time = truth("localtime", value)?,
-                "compress" => rules.compress = truth("compress", value)?,
-                // `--log-outputs` takes precedence.
-                "filename" if !value.is_string() => return Err(unfit("filename", kind(value), "string")),
+                "localtime" => rules.local_time = boolean_field("localtime", value)?,
+                "compress" => rules.compress = boolean_field("compress", value)?,
+                // Only the type of `filename` is checked, since `--log-outputs` names the file.
+                "filename" if !value.is_string() => return Err(type_mismatch("filename", kind(value), "string")),
                 _ => {}
             }
         }
@@ -84,16 +84,16 @@ fn positive(number: i64) -> Option<u64> {
 
 fn number(name: &str, value: &Value) -> Result<i64, String> {
     value.as_i64().ok_or_else(|| match value {
-        Value::Number(number) => unfit(name, &format!("number {number}"), "int"),
-        other => unfit(name, kind(other), "int"),
+        Value::Number(number) => type_mismatch(name, &format!("number {number}"), "int"),
+        other => type_mismatch(name, kind(other), "int"),
     })
 }
 
-fn truth(name: &str, value: &Value) -> Result<bool, String> {
-    value.as_bool().ok_or_else(|| unfit(name, kind(value), "bool"))
+fn boolean_field(name: &str, value: &Value) -> Result<bool, String> {
+    value.as_bool().ok_or_else(|| type_mismatch(name, kind(value), "bool"))
 }
 
-fn unfit(name: &str, what: &str, wanted: &str) -> String {
+fn type_mismatch(name: &str, what: &str, wanted: &str) -> String {
     format!(
         "json: cannot unmarshal {what} into Go struct field logRotationConfig.Logger.{name} of type {wanted}"
     )
@@ -151,29 +151,29 @@ mod tests {
 
     #[test]
     fn invalid_json_is_refused_with_etcds_message() {
-        let unfit = |message: &str| format!("invalid log rotation config: json: cannot unmarshal {message}");
+        let type_mismatch = |message: &str| format!("invalid log rotation config: json: cannot unmarshal {message}");
         let cases = [
             (
                 r#"{"maxsize": true}"#,
-                unfit("bool into Go struct field logRotationConfig.Logger.maxsize of type int"),
+                type_mismatch("bool into Go struct field logRotationConfig.Logger.maxsize of type int"),
             ),
             (
                 r#"{"maxage": 1.5}"#,
-                unfit("number 1.5 into Go struct field logRotationConfig.Logger.maxage of type int"),
+                type_mismatch("number 1.5 into Go struct field logRotationConfig.Logger.maxage of type int"),
             ),
             (
                 r#"{"maxbackups": "3"}"#,
-                unfit("string into Go struct field logRotationConfig.Logger.maxbackups of type int"),
+                type_mismatch("string into Go struct field logRotationConfig.Logger.maxbackups of type int"),
             ),
             (
                 r#"{"localtime": 1}"#,
-                unfit("number into Go struct field logRotationConfig.Logger.localtime of type bool"),
+                type_mismatch("number into Go struct field logRotationConfig.Logger.localtime of type bool"),
             ),
             (
                 r#"{"filename": {}}"#,
-                unfit("object into Go struct field logRotationConfig.Logger.filename of type string"),
+                type_mismatch("object into Go struct field logRotationConfig.Logger.filename of type string"),
             ),
-            ("[]", unfit("array into Go value of type embed.logRotationConfig")),
+            ("[]", type_mismatch("array into Go value of type embed.logRotationConfig")),
             (
                 "{\"maxsize\": 1",
                 "improperly formatted log rotation config: unexpected end of JSON input".to_owned(),

@@ -4,9 +4,9 @@
 //!
 //! | a file that cannot be read | counts as |
 //! |---|---|
-//! | `replica`, `origin`, `log-id` | unknown, with which the member does not start |
-//! | `directory-ids`, and `repair.json` during a repair | the same after an I/O error; missing if it is damaged |
-//! | `outdated` | outdated, for a reason that no repair helps |
+//! | `replica`, `origin`, `log-id` | unknown, so the member does not start |
+//! | `directory-ids`, and `repair.json` during a repair | unknown after an I/O error; missing if it is damaged |
+//! | `outdated` | outdated, for a reason that rules out a repair |
 //! | `handed-over`, `raise-revision`, `forced`, `replica-rival`, `restore-held` | present, without its details |
 //! | `rejoin-token`, `removed` | a member that stays removed |
 //! | `repair.json`, `standbys`, `former-sources` | missing |
@@ -19,11 +19,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::origin::Origin;
-use super::replica::Rival;
+use super::replica::CompetingReplica;
 use super::{Deployment, Distrust, HeldRestore, Identity, MemberState, Operations, Outdated, Peers, Role};
 use crate::{DataDir, Error, Listing, found};
 
-/// Declares the files once, so that the list of those that a change writes cannot lack one.
+/// Declares the enum of the files and the list `FACTS` together, so that the list cannot miss a file. *Facts* are part of the [`MemberState`], and *hints* are not.
 macro_rules! state_files {
     (facts: $($fact:ident),*; hints: $($hint:ident),*) => {
         /// A small file in `member`, or beside it.
@@ -38,13 +38,14 @@ macro_rules! state_files {
 // A change writes and removes files in this order. `DirectoryIds` and `LogId` show that a member has run, so they follow
 // the rest of its identity.
 state_files! {
-    facts: RaiseRevision, LostEntries, Outdated, Outvoted, HandedOver, FormerSources, Origin, BeganEmpty, LogId,
-        DirectoryIds, Repair, RepairInProgress, Forced, RestoreHeld, MetEtcd, Standbys, ReplicaRival,
-        SecretIsDemanded, SecondName, NamedBySettings, NamedByRestore, RejoinToken, Removed, AllowTakeover, Replica;
-    hints: Moments, ReplicaCurrentAt
+    facts: RaiseRevision, LostEntries, Outdated, DiffersFromMajority, HandedOver, FormerSources, Origin,
+        BeganEmpty, LogId, DirectoryIds, Repair, RepairInProgress, Forced, RestoreHeld, MetEtcd, Standbys,
+        CompetingReplica, SecretIsDemanded, DbHardLink, NamedBySettings, NamedByRestore, RejoinToken, Removed,
+        AllowConversion, Replica;
+    hints: RevisionTimes, ReplicaCurrentAt
 }
 
-/// The last field of a JSON object whose file has no second line, as in the encoding that 0.7.0 reads.
+/// Introduces the checksum in files that store it as the last field of their JSON object, because 0.7.0 cannot read a second line there.
 const CHECKSUM_FIELD: &str = ",\"checksum\":";
 
 impl StateFile {
@@ -57,15 +58,16 @@ impl StateFile {
             Self::LogId => "log-id",
             Self::LostEntries => "lost-entries",
             Self::Outdated => "outdated",
-            Self::Outvoted => "outvoted",
-            Self::SecondName => "second-name",
+            // Released versions read and write this name.
+            Self::DiffersFromMajority => "outvoted",
+            Self::DbHardLink => "second-name",
             Self::MetEtcd => "met-etcd",
             Self::SecretIsDemanded => "secret-is-demanded",
-            Self::Moments => "moments",
+            Self::RevisionTimes => "moments",
             Self::Repair | Self::RepairInProgress => "repair.json",
             Self::Replica => "replica",
             Self::ReplicaCurrentAt => "replica-current-at",
-            Self::ReplicaRival => "replica-rival",
+            Self::CompetingReplica => "replica-rival",
             Self::HandedOver => "handed-over",
             Self::Standbys => "standbys",
             Self::FormerSources => "former-sources",
@@ -76,7 +78,7 @@ impl StateFile {
             Self::NamedByRestore => "named-by-restore",
             Self::RejoinToken => "rejoin-token",
             Self::Removed => "removed",
-            Self::AllowTakeover => "allow-takeover",
+            Self::AllowConversion => "allow-takeover",
         }
     }
 
@@ -89,7 +91,7 @@ impl StateFile {
         matches!(self, Self::Origin | Self::Repair | Self::RepairInProgress)
     }
 
-    /// The contents of the file for the value `json`.
+    /// Adds the checksum to `json`, which gives the contents of the file.
     fn seal(self, json: &str) -> String {
         let checksum = format!("{:08x}", crc32c::crc32c(json.as_bytes()));
         match json.strip_suffix('}').filter(|_| self.has_checksum_field()) {
@@ -98,11 +100,11 @@ impl StateFile {
         }
     }
 
-    /// The value in the contents of the file, unless they fail their checksum.
+    /// Verifies and removes the checksum. Returns the JSON, or `None` if the checksum is wrong.
     fn unseal(self, contents: &str) -> Option<String> {
         let json = match (self.has_checksum_field(), contents.rsplit_once(CHECKSUM_FIELD)) {
             (true, Some((fields, _))) => format!("{fields}}}"),
-            // An earlier release has written it.
+            // An earlier release has written the file without a checksum.
             (true, None) => return Some(contents.to_owned()),
             (false, _) => contents.split_once('\n')?.0.to_owned(),
         };
@@ -142,7 +144,7 @@ impl Reader<'_> {
         self.listing.has(file)
     }
 
-    /// The value that `parse` finds in a file, if that exists. After an error it is the result of `cautious`.
+    /// Reads and parses a file, if it exists. After an error, records the file as unreadable and returns the result of `cautious`.
     fn parsed<T>(
         &mut self,
         file: StateFile,
@@ -158,7 +160,7 @@ impl Reader<'_> {
         })
     }
 
-    /// The value in a file of JSON, if that exists. After an error it is `cautious`.
+    /// Reads a file of JSON, if it exists. After an error, records the file as unreadable and returns `cautious`.
     fn json<T: DeserializeOwned>(&mut self, file: StateFile, cautious: Option<T>) -> Option<T> {
         self.parsed(file, |bytes| file.decode(bytes), |_| cautious)
     }
@@ -167,7 +169,7 @@ impl Reader<'_> {
         use StateFile as File;
         let role = Role {
             replica: self.json(File::Replica, None),
-            // No cluster has this incarnation.
+            // An unreadable file counts as a handover to incarnation 0, which no cluster has.
             handed_over: self.json(File::HandedOver, Some(0)),
             former_sources: self.json(File::FormerSources, None).unwrap_or_default(),
         };
@@ -182,8 +184,8 @@ impl Reader<'_> {
         let distrust = Distrust {
             has_lost_entries: self.has(File::LostEntries),
             outdated: self.parsed(File::Outdated, |bytes| Some(parse_outdated(bytes)), unreadable_outdated),
-            is_outvoted: self.has(File::Outvoted),
-            // A recorded removal lets a start with another token join again.
+            differs_from_majority: self.has(File::DiffersFromMajority),
+            // A recorded removal lets a start with another token join again, so it is ignored if the old token is unknown.
             removed: self.json(File::Removed, None).filter(|_| !is_token_unknown),
         };
         let held = |error: &Error| Some(HeldRestore { store: None, reason: error.to_string() });
@@ -197,15 +199,15 @@ impl Reader<'_> {
         let peers = Peers {
             has_met_etcd: self.has(File::MetEtcd),
             standbys: self.json(File::Standbys, None),
-            rival: self.json(File::ReplicaRival, Some(Rival::UNKNOWN)),
+            competing_replica: self.json(File::CompetingReplica, Some(CompetingReplica::UNKNOWN)),
         };
         let deployment = Deployment {
             requires_signatures: self.has(File::SecretIsDemanded),
-            has_second_name: self.has(File::SecondName),
+            has_db_hard_link: self.has(File::DbHardLink),
             is_named_by_settings: self.has(File::NamedBySettings),
             is_named_by_restore: self.has(File::NamedByRestore),
             rejoin_token,
-            allows_takeover: self.has(File::AllowTakeover),
+            allows_conversion: self.has(File::AllowConversion),
         };
         MemberState { role, identity, distrust, operations, peers, deployment, unreadable: self.unreadable }
     }
@@ -275,7 +277,7 @@ impl MemberState {
                 Outdated::OldImage => Vec::new(),
                 Outdated::OtherCluster(reason) => reason.clone().into_bytes(),
             }),
-            File::Outvoted => marker(distrust.is_outvoted),
+            File::DiffersFromMajority => marker(distrust.differs_from_majority),
             File::Removed => distrust.removed.map(|value| file.encode(&value)),
             File::RepairInProgress => operations.running_repair.as_ref().map(|value| file.encode(value)),
             File::Repair => operations.idle_repair.as_ref().map(|value| file.encode(value)),
@@ -284,14 +286,14 @@ impl MemberState {
             File::RestoreHeld => operations.held_restore.as_ref().map(|value| file.encode(value)),
             File::MetEtcd => marker(peers.has_met_etcd),
             File::Standbys => peers.standbys.as_ref().map(|value| file.encode(value)),
-            File::ReplicaRival => peers.rival.as_ref().map(|value| file.encode(value)),
+            File::CompetingReplica => peers.competing_replica.as_ref().map(|value| file.encode(value)),
             File::SecretIsDemanded => marker(deployment.requires_signatures),
-            File::SecondName => marker(deployment.has_second_name),
+            File::DbHardLink => marker(deployment.has_db_hard_link),
             File::NamedBySettings => marker(deployment.is_named_by_settings),
             File::NamedByRestore => marker(deployment.is_named_by_restore),
             File::RejoinToken => deployment.rejoin_token.as_ref().map(|value| file.encode(value)),
-            File::AllowTakeover => marker(deployment.allows_takeover),
-            File::Moments | File::ReplicaCurrentAt => None,
+            File::AllowConversion => marker(deployment.allows_conversion),
+            File::RevisionTimes | File::ReplicaCurrentAt => None,
         }
     }
 
@@ -311,8 +313,8 @@ pub enum Fact {
     Forced,
     /// [`Operations::held_restore`].
     HeldRestore,
-    /// [`Deployment::allows_takeover`].
-    AllowsTakeover,
+    /// [`Deployment::allows_conversion`].
+    AllowsConversion,
 }
 
 impl DataDir {
@@ -329,11 +331,9 @@ impl DataDir {
 
     /// Changes the state durably, and returns the result of `change`.
     ///
-    /// Only the files of the changed facts are written, so threads that change different facts need no lock. Each file
-    /// changes atomically, but a crash can divide two files. New facts are written before old ones are removed, and the
-    /// replica's record changes last, so that a start repeats an interrupted change of role.
+    /// Only the files of the changed facts are written, so threads that change different facts need no lock. Each file changes atomically, but a crash can occur between two files. New facts are written before old ones are removed, and the replica's record changes last, so that a start repeats an interrupted change of role.
     ///
-    /// Creating a marker needs no block, so it usually works on a full disk.
+    /// Creating a marker needs no disk block, so it usually works on a full disk.
     ///
     /// # Errors
     /// The disk has failed, or the change would overwrite a role or an identity that cannot be read.
@@ -351,6 +351,7 @@ impl DataDir {
         if let Some(Unreadable { file, error, .. }) = old.unreadable.iter().find(is_overwritten) {
             return Err(Error::Io("change", self.path(*file), std::io::Error::other(error.clone())));
         }
+        // Writes come before removals, and the replica's record comes last.
         changes.sort_by_key(|(file, contents)| {
             ((*file == StateFile::Replica) != planted::is("role-changes-first"), contents.is_none())
         });
@@ -381,7 +382,7 @@ impl DataDir {
             Fact::LogId => StateFile::LogId,
             Fact::Forced => StateFile::Forced,
             Fact::HeldRestore => StateFile::RestoreHeld,
-            Fact::AllowsTakeover => StateFile::AllowTakeover,
+            Fact::AllowsConversion => StateFile::AllowConversion,
         })
     }
 
@@ -403,7 +404,7 @@ impl DataDir {
         })
     }
 
-    /// [`Identity::log_id`], without a look at any other file.
+    /// Reads [`Identity::log_id`] without reading any other file.
     pub(crate) fn log_id(&self) -> Result<Option<u64>, Error> {
         let damaged = || Error::Damaged(self.path(StateFile::LogId));
         self.read(StateFile::LogId)?.map(|bytes| parse_log_id(&bytes).ok_or_else(damaged)).transpose()
@@ -418,7 +419,7 @@ impl DataDir {
     pub(super) fn replace_file(&self, path: &Path, bytes: &[u8], is_synced: bool) -> Result<(), Error> {
         let new = path.with_extension("new");
         let write = || {
-            // A crash may have left it.
+            // A crash may have left the temporary file.
             found(self.fs.remove(&new))?;
             let file = self.fs.create(&new)?;
             file.write_at(bytes, 0)?;

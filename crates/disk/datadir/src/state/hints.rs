@@ -1,4 +1,4 @@
-//! Two files of times. They are rewritten often and decide nothing about a member, so they are no part of its state.
+//! Two files of timestamps: the journal that maps times to revisions, and the time at which a replica was last up to date. They are rewritten often and decide nothing about a member, so they are not part of its [`crate::MemberState`].
 
 use std::path::PathBuf;
 
@@ -6,29 +6,29 @@ use super::files::StateFile;
 use crate::{DataDir, Error};
 
 impl DataDir {
-    /// The path of the journal that has the times of revisions. Its writer appends to it.
+    /// The path of the journal that maps times to revisions. The time index appends to this file directly.
     pub fn revision_times(&self) -> PathBuf {
-        self.path(StateFile::Moments)
+        self.path(StateFile::RevisionTimes)
     }
 
-    /// The contents of that journal; none if it does not exist.
+    /// Reads the journal of revision times. Returns `None` if it does not exist.
     pub fn read_revision_times(&self) -> Result<Option<Vec<u8>>, Error> {
-        self.read(StateFile::Moments)
+        self.read(StateFile::RevisionTimes)
     }
 
-    /// Replaces that journal atomically and durably.
+    /// Replaces the journal of revision times atomically and durably.
     pub fn replace_revision_times(&self, bytes: &[u8]) -> Result<(), Error> {
         self.replace_file(&self.revision_times(), bytes, true)
     }
 
-    /// When this replica was last current, in seconds since 1970.
+    /// When this replica was last up to date with its cluster, in seconds since 1970.
     pub fn read_current_at(&self) -> Result<Option<i64>, Error> {
         let file = StateFile::ReplicaCurrentAt;
         let decode = |bytes: Vec<u8>| file.decode(&bytes).ok_or_else(|| Error::Damaged(self.path(file)));
         self.read(file)?.map(decode).transpose()
     }
 
-    /// Replaces that time without a sync, or removes it.
+    /// Stores the time at which this replica was last up to date, without a sync. `None` removes the file.
     pub fn write_current_at(&self, time: Option<i64>) -> Result<(), Error> {
         let file = StateFile::ReplicaCurrentAt;
         match time {

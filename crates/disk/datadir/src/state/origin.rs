@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Where a restored cluster comes from. Members that join it copy this; members of other clusters have the default.
+/// Where a restored cluster comes from. Members that join the cluster copy its origin. A cluster that was never restored or promoted has the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
     /// The timeline and the entry, if the state came from scheduled backups.
@@ -16,10 +16,10 @@ pub struct Origin {
     /// The revision after the restore.
     #[serde(default)]
     pub revision: i64,
-    /// The members that were to be restored too, and that have not shown that they were.
+    /// The members that were to be restored too, and have not yet confirmed their restore.
     #[serde(default)]
     pub unconfirmed: BTreeSet<u64>,
-    /// Set if the state is that of a standby which has replaced its source without a handover. A copy has none.
+    /// Set if the state is that of a standby which has replaced its source without a handover. Not set if the replica was promoted as an independent copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<Failover>,
 }
@@ -27,22 +27,22 @@ pub struct Origin {
 /// The promotion of a standby that replaces its cluster without a handover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failover {
-    /// The incarnation of that cluster.
+    /// The incarnation of the replaced cluster.
     pub predecessor: u64,
     /// When the promotion began, in milliseconds since 1970. Release 0.8.0 cannot read an origin without it.
     pub at: u64,
-    /// The new incarnation. Release 0.7.0 stores none, and did not ask its operator: its promotion may have been a drill.
+    /// The new incarnation. Release 0.7.0 stores none. It did not ask the operator for the purpose of a promotion, which may therefore have been a drill.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub successor: Option<u64>,
 }
 
-/// The random ID of a timeline of the backups, or of a process that writes one.
+/// The random ID of a timeline, which is a branch of a cluster's backups, or of a process that writes one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct BackupId(pub u64);
 
 impl BackupId {
-    /// A new ID. It differs from those in the first format of the backups, which are small numbers.
+    /// Makes an ID from a random number. A high bit is set to distinguish it from the IDs in the first backup format, which are small numbers.
     pub fn of(random: u64) -> BackupId {
         BackupId(random | 1 << 60)
     }
@@ -81,10 +81,10 @@ impl From<BackupId> for String {
 /// The point at which a timeline has branched from another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parent {
-    /// The other timeline.
+    /// The timeline from which this one has branched.
     #[serde(rename = "life")]
     pub timeline: BackupId,
-    /// Its last entry that both have.
+    /// The index of the last entry that both timelines have.
     pub index: u64,
     /// The revision after that entry.
     pub revision: i64,

@@ -1,8 +1,6 @@
-//! The one table of what a member may do.
+//! The permission table: what a member may do in each state.
 //!
-//! A state has one or more [`Condition`]s, and may take an [`Action`] only if each of them allows it. The table has no
-//! wildcard, so a new condition does not compile until it has an answer for every action, and neither does a new action.
-//! Starts, the running member, the offline commands and `cairn apply` all ask this table.
+//! A state has one or more [`Condition`]s, and permits an [`Action`] only if each of them allows it. The table has no wildcard, so a new condition or action does not compile until its row or column is complete. Starts, the running member, the offline commands and `cairn apply` all consult this table.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -28,7 +26,7 @@ pub enum Action {
     BackUp,
     /// Become a cluster of its own by `--force-new-cluster`.
     Force,
-    /// Show its data to an operator who has forced a copy of it.
+    /// Serve its data to an operator who has started a copy of the directory with `--force-new-cluster`.
     Inspect,
     /// Be converted for etcd, which ignores all state files.
     Export,
@@ -40,7 +38,7 @@ pub enum Action {
     Deploy,
 }
 
-/// One thing that holds for a member, and limits what it may do.
+/// A fact about a member that limits what it may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
     /// The directory belongs to a member.
@@ -51,23 +49,23 @@ pub enum Condition {
     DivergedReplica,
     /// The directory belongs to a replica whose promotion is decided, and unfinished.
     Promoting,
-    /// Its cluster has handed over to a promoted replica.
+    /// The member's cluster has handed over to a promoted replica.
     HandedOver,
-    /// It lacks log entries that it has acknowledged.
+    /// The member lacks log entries that it has acknowledged.
     LostEntries,
-    /// It is an old image, which does not know the present members.
+    /// The directory is an old disk image, which does not know the present members.
     OldImage,
-    /// It belongs to a second cluster on the same machines.
+    /// The directory belongs to a second cluster on the same machines.
     OtherCluster,
-    /// Its data differ from those of a majority.
-    Outvoted,
-    /// Its data differ from another member's, and no majority shows which are right. Only a running member knows this.
+    /// The member's data differ from those of a majority of the voters.
+    DiffersFromMajority,
+    /// The member's data differ from another member's, and no majority shows which are right. This is never stored, so only a running member knows it.
     Disputed,
-    /// The file that has its role is damaged.
+    /// The file that records the role is damaged.
     DamagedRole,
-    /// A file that has its identity is damaged.
+    /// A file that records the identity is damaged.
     DamagedIdentity,
-    /// A file that has its role, its identity or its running repair cannot be read, although it may be intact.
+    /// A file that records the role, the identity or a running repair cannot be read, although it may be intact.
     Inaccessible,
 }
 
@@ -77,20 +75,20 @@ impl Condition {
     pub fn allows(self, action: Action) -> bool {
         const Y: bool = true;
         const N: bool = false;
-        let                         [start, vote, serve, send, save, back_up, force, inspect, export, promote, repair, deploy] = match self {
-            Self::Member          => [Y,     Y,    Y,     Y,    Y,    Y,       Y,     Y,       Y,      N,       Y,      Y],
-            Self::Replica         => [Y,     N,    Y,     Y,    Y,    N,       N,     N,       N,      Y,       N,      N],
-            Self::DivergedReplica => [Y,     N,    N,     N,    N,    N,       N,     N,       N,      N,       N,      N],
-            Self::Promoting       => [Y,     N,    Y,     Y,    Y,    N,       N,     N,       N,      Y,       N,      Y],
-            Self::HandedOver      => [Y,     Y,    Y,     Y,    Y,    Y,       Y,     Y,       N,      Y,       Y,      N],
-            Self::LostEntries     => [Y,     N,    Y,     Y,    Y,    Y,       Y,     Y,       N,      Y,       Y,      Y],
-            Self::OldImage        => [N,     N,    N,     N,    N,    N,       Y,     Y,       N,      N,       Y,      N],
-            Self::OtherCluster    => [N,     N,    N,     N,    N,    N,       Y,     Y,       N,      N,       N,      N],
-            Self::Outvoted        => [Y,     Y,    N,     N,    N,    N,       N,     Y,       N,      N,       Y,      Y],
-            Self::Disputed        => [Y,     Y,    Y,     N,    Y,    Y,       Y,     Y,       Y,      Y,       Y,      Y],
-            Self::DamagedRole     => [N,     N,    N,     N,    N,    N,       N,     N,       N,      N,       N,      Y],
-            Self::DamagedIdentity => [N,     N,    N,     N,    N,    N,       N,     N,       Y,      N,       Y,      Y],
-            Self::Inaccessible    => [N,     N,    N,     N,    N,    N,       N,     N,       Y,      N,       N,      Y],
+        let                             [start, vote, serve, send, save, back_up, force, inspect, export, promote, repair, deploy] = match self {
+            Self::Member              => [Y,     Y,    Y,     Y,    Y,    Y,       Y,     Y,       Y,      N,       Y,      Y],
+            Self::Replica             => [Y,     N,    Y,     Y,    Y,    N,       N,     N,       N,      Y,       N,      N],
+            Self::DivergedReplica     => [Y,     N,    N,     N,    N,    N,       N,     N,       N,      N,       N,      N],
+            Self::Promoting           => [Y,     N,    Y,     Y,    Y,    N,       N,     N,       N,      Y,       N,      Y],
+            Self::HandedOver          => [Y,     Y,    Y,     Y,    Y,    Y,       Y,     Y,       N,      Y,       Y,      N],
+            Self::LostEntries         => [Y,     N,    Y,     Y,    Y,    Y,       Y,     Y,       N,      Y,       Y,      Y],
+            Self::OldImage            => [N,     N,    N,     N,    N,    N,       Y,     Y,       N,      N,       Y,      N],
+            Self::OtherCluster        => [N,     N,    N,     N,    N,    N,       Y,     Y,       N,      N,       N,      N],
+            Self::DiffersFromMajority => [Y,     Y,    N,     N,    N,    N,       N,     Y,       N,      N,       Y,      Y],
+            Self::Disputed            => [Y,     Y,    Y,     N,    Y,    Y,       Y,     Y,       Y,      Y,       Y,      Y],
+            Self::DamagedRole         => [N,     N,    N,     N,    N,    N,       N,     N,       N,      N,       N,      Y],
+            Self::DamagedIdentity     => [N,     N,    N,     N,    N,    N,       N,     N,       Y,      N,       Y,      Y],
+            Self::Inaccessible        => [N,     N,    N,     N,    N,    N,       N,     N,       Y,      N,       N,      Y],
         };
         match action {
             Action::Start => start,
@@ -112,9 +110,9 @@ impl Condition {
 /// The condition that forbids an action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Denied {
-    /// That condition.
+    /// The condition that forbids the action.
     pub condition: Condition,
-    /// The file that records it.
+    /// The file that records the condition.
     file: StateFile,
     /// The error of a file that cannot be read, or the text in `outdated`.
     detail: String,
@@ -134,7 +132,7 @@ impl MemberState {
         let MemberState { role, identity: _, distrust, operations, peers: _, deployment: _, unreadable } =
             self;
         // A removed member is refused by its own database.
-        let Distrust { has_lost_entries, outdated, is_outvoted, removed: _ } = distrust;
+        let Distrust { has_lost_entries, outdated, differs_from_majority, removed: _ } = distrust;
         // A start finishes each of these before it does anything else.
         let Operations { running_repair: _, idle_repair: _, raise: _, forced_at: _, held_restore: _ } =
             operations;
@@ -163,13 +161,13 @@ impl MemberState {
         };
         conditions.push(held(of_role, StateFile::Replica, ""));
         conditions.extend(has_lost_entries.then(|| held(Condition::LostEntries, StateFile::LostEntries, "")));
-        conditions.extend(is_outvoted.then(|| held(Condition::Outvoted, StateFile::Outvoted, "")));
+        conditions.extend(differs_from_majority.then(|| held(Condition::DiffersFromMajority, StateFile::DiffersFromMajority, "")));
         conditions
     }
 }
 
 impl Denied {
-    /// The reason and the way on, for the operator of `dir`. Each has a way that keeps the data, which may be the only copy.
+    /// Explains the refusal and the next step to the operator of `dir`. The advice includes a way to keep the data, which may be the only copy.
     pub fn explain(&self, dir: &DataDir) -> Explanation<'_> {
         Explanation { denied: self, path: dir.path(self.file) }
     }
@@ -218,7 +216,7 @@ impl fmt::Display for Explanation<'_> {
                  good and delete {path}"
             ),
             Condition::OtherCluster => f.write_str(detail),
-            Condition::Outvoted => write!(
+            Condition::DiffersFromMajority => write!(
                 f,
                 "this member is outvoted: its data differs from that of a majority of the members. Use another \
                  member, or restore a backup. To keep this data instead, delete {path}"

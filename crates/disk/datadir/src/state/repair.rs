@@ -1,6 +1,6 @@
 //! The format of the file `repair.json`: how a damaged member finds its cluster, and what has become of its last repair.
 //!
-//! It is a file of its own, because it must be readable when the database is not.
+//! The record is a separate file, because it must be readable when the database is not.
 
 use serde::{Deserialize, Serialize};
 
@@ -29,15 +29,15 @@ pub struct RepairRecord {
 /// The last repair of this machine's member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastRepair {
-    /// When it began, in seconds since 1970.
+    /// When the repair began, in seconds since 1970.
     pub since: i64,
     /// What was damaged.
     pub damage: String,
     /// The id that the member had.
     pub former: u64,
-    /// How far it has come.
+    /// The stage that the repair has reached.
     pub stage: RepairStage,
-    /// Whether the cluster has promised it a vote. None if an earlier release began or granted the repair.
+    /// Whether the cluster has promised that the repaired member becomes a voter again. `None` if an earlier release began or granted the repair.
     #[serde(default)]
     pub gets_vote: Option<bool>,
 }
@@ -46,9 +46,9 @@ pub struct LastRepair {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RepairStage {
-    /// The damaged data are in their place, or some of them are.
+    /// Some or all of the damaged data are still in place.
     Leaving,
-    /// They are set aside, and the member is a learner without them.
+    /// The damaged data are set aside, and the member has rejoined as a learner.
     Joining,
     /// The member has its former role.
     Done,
@@ -65,10 +65,10 @@ impl RepairRecord {
         self.last.as_ref().filter(|last| last.stage == stage)
     }
 
-    /// True if the member, which has returned as a learner to a cluster with so many voters, was a voter.
+    /// True if the member, which has rejoined as a learner, is to become a voter again. `voters` is the present number of voters.
     pub fn is_owed_vote(&self, voters: usize) -> bool {
         let promised = self.last.as_ref().and_then(|last| last.gets_vote);
-        // Earlier releases keep no role, but a voter is missing if it was one.
+        // Earlier releases do not record the former role. If the member was a voter, the cluster now has one voter fewer.
         promised.unwrap_or(!self.is_learner && voters < self.voters)
     }
 }

@@ -1,4 +1,4 @@
-//! The formats of the files `replica` and `replica-rival`.
+//! The formats of the files `replica`, with a replica's identity and progress, and `replica-rival`, which names a competing replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,25 +6,25 @@ use serde::{Deserialize, Serialize};
 
 use super::origin::{Failover, Parent};
 
-/// The identity of a replica, and how far it has come.
+/// The identity of a replica, and the stage that it has reached.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaRecord {
     /// The replica's random ID, which it keeps after a promotion.
     pub id: u64,
     /// The ID of its cluster.
     pub cluster_id: u64,
-    /// How far it has come.
+    /// The stage that the replica has reached.
     pub stage: ReplicaStage,
-    /// What it knows about other processes.
+    /// What the replica knows about members and other replicas.
     #[serde(flatten)]
-    pub learned: Learned,
-    /// It was a member until its cluster handed over, so it needs no `--replica-of`.
+    pub learned: LearnedPeers,
+    /// The replica was a member until its cluster handed over, so it needs no `--replica-of`.
     #[serde(default)]
     pub was_member: bool,
-    /// Its data differ from those of this incarnation, and must be fetched again.
+    /// Set if the replica's data differ from those of this incarnation of its cluster, and must be fetched again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub differs_from: Option<u64>,
-    /// The incarnation that it followed when it first had `--join`.
+    /// The incarnation that the replica followed when it was first started with `--join`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_incarnation: Option<u64>,
 }
@@ -36,7 +36,7 @@ impl ReplicaRecord {
             id,
             cluster_id,
             stage: ReplicaStage::Fetched,
-            learned: Learned::default(),
+            learned: LearnedPeers::default(),
             was_member: false,
             differs_from: None,
             first_incarnation: None,
@@ -45,7 +45,7 @@ impl ReplicaRecord {
 
     /// The record that makes a member the replica `id` of the members at these peer URLs.
     pub fn of_former_member(id: u64, cluster_id: u64, members: Vec<String>) -> ReplicaRecord {
-        let learned = Learned { members, ..Learned::default() };
+        let learned = LearnedPeers { members, ..LearnedPeers::default() };
         ReplicaRecord { learned, was_member: true, ..ReplicaRecord::new(id, cluster_id) }
     }
 }
@@ -57,34 +57,34 @@ pub enum ReplicaStage {
     Fetched,
     /// The replica follows its sources.
     Following {
-        /// In a planned promotion: the number of the fence, and the incarnation to which it is asked to hand over.
+        /// During a planned promotion: the number of the fence, and the new incarnation to which the fenced cluster is to hand over.
         claim: Option<(u64, u64)>,
     },
     /// The replica becomes the only member of a new cluster.
     Promoting {
-        /// The incarnation of that cluster.
+        /// The incarnation of the new cluster.
         #[serde(rename = "life")]
         incarnation: u64,
         /// For how many seconds the replica had not been current.
         age: i64,
-        /// Set if it replaces its source without a handover.
+        /// Set if the replica replaces its source without a handover.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         failover: Option<Failover>,
-        /// Set if it has compared its log with those that have survived elsewhere.
+        /// Set if the replica has compared its log with the logs that have survived elsewhere.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         catch_up: Option<CatchUp>,
     },
     /// The replica is a member.
     Promoted {
-        /// Its `--replica-of` at the promotion.
+        /// The replica's `--replica-of` at the promotion.
         sources: Vec<String>,
-        /// Its source has handed over to it.
+        /// True if the source has handed over to this replica.
         is_planned: bool,
-        /// Its revision before the promotion.
+        /// The revision before the promotion.
         last_revision: i64,
-        /// Its revision after the promotion.
+        /// The revision after the promotion.
         first_revision: i64,
-        /// For how many seconds it had not been current.
+        /// For how many seconds the replica had been out of date at the promotion.
         age: i64,
     },
 }
@@ -94,28 +94,28 @@ pub enum ReplicaStage {
 pub struct CatchUp {
     /// The peer URLs of the processes that have newer entries.
     pub urls: BTreeSet<String>,
-    /// Whether the backups have some.
+    /// Whether the backups have newer entries.
     pub reads_backups: bool,
-    /// Whether the operator has allowed the promotion to go on without them.
+    /// Whether the operator has allowed the promotion to continue without the entries in the backups.
     #[serde(default)]
     pub may_skip_backups: bool,
     /// The timeline of the backups that this replica's data belong to.
     pub parent: Option<Parent>,
 }
 
-/// What a replica has found out about other processes. It needs that at its next start, when its sources may be gone.
+/// What a replica has learned about members and other replicas. It is stored for the next start, when the sources may be gone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Learned {
+pub struct LearnedPeers {
     /// The peer URLs of the members, if this replica follows members.
     #[serde(rename = "learned", skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<String>,
     /// The roles of the sources in `--replica-of`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub roles: BTreeMap<String, SourceRole>,
-    /// The peer URLs of the siblings, by the source that has listed them. The list of a source that is down stays.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub siblings: BTreeMap<String, Vec<String>>,
+    /// The peer URLs of the other replicas, by the source that has listed them. A source's list is kept while that source is down.
+    #[serde(rename = "siblings", skip_serializing_if = "BTreeMap::is_empty")]
+    pub other_replicas: BTreeMap<String, Vec<String>>,
     /// Set once the replica knows that its sources have abandoned its history. The text explains how.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub abandoned: Option<String>,
@@ -127,32 +127,32 @@ pub struct Learned {
 pub enum SourceRole {
     /// The source is a member.
     Member,
-    /// It was a member, and is a replica now.
+    /// The source was a member, and is a replica now.
     FormerMember,
-    /// It was a replica when it was first seen, whatever it is now.
+    /// The source was a replica when it was first seen, whatever it is now.
     Replica,
 }
 
-impl Learned {
+impl LearnedPeers {
     /// Whether the source `url` was a member, and is a replica now.
     pub fn is_former_member(&self, url: &str) -> bool {
         self.roles.get(url) == Some(&SourceRole::FormerMember)
     }
 
-    /// All sources, best first.
+    /// Ranks all sources, best first: those in `named` (`--replica-of`) except former members, then the learned members, then former members.
     pub fn rank<'a>(&'a self, named: &'a [String]) -> impl Iterator<Item = &'a String> {
         let mut seen = BTreeSet::new();
         let preferred = named.iter().filter(|url| !self.is_former_member(url));
         preferred.chain(&self.members).chain(named).filter(move |url| seen.insert(*url))
     }
 
-    /// Whether the replica should leave the source `used` for `url`, which ranks higher. Members that are not named are all alike.
+    /// Whether the replica should switch from the source `used` to `url`, which ranks higher. It does not switch between members that `--replica-of` does not name.
     pub fn is_worth_a_change(&self, named: &[String], used: &str, url: &str) -> bool {
         !self.is_former_member(url) && (self.is_former_member(used) || named.iter().any(|one| one == url))
     }
 
-    /// Notes whether the source `url` is a member now.
-    pub fn note_role(&mut self, named: &[String], url: &str, is_member: bool) {
+    /// Records whether the source `url` is a member now.
+    pub fn record_role(&mut self, named: &[String], url: &str, is_member: bool) {
         self.roles.retain(|url, _| named.contains(url));
         let role = match (self.roles.get(url), is_member) {
             (None, false) | (Some(SourceRole::Replica), _) => SourceRole::Replica,
@@ -165,19 +165,19 @@ impl Learned {
     }
 }
 
-/// A replica that was about to be promoted without a fence.
+/// A competing replica: another one that has announced its promotion without fencing the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rival {
-    /// The incarnation that it followed.
+pub struct CompetingReplica {
+    /// The incarnation that the competing replica followed.
     #[serde(rename = "life")]
     pub incarnation: u64,
-    /// Its ID.
+    /// The ID of the competing replica.
     pub id: u64,
-    /// Its name.
+    /// The name of the competing replica.
     pub name: String,
 }
 
-impl Rival {
-    /// The rival in a file that cannot be read. It may be of any incarnation.
-    pub const UNKNOWN: Rival = Rival { incarnation: 0, id: 0, name: String::new() };
+impl CompetingReplica {
+    /// Stands for the contents of a file that cannot be read. The competing replica may be of any incarnation.
+    pub const UNKNOWN: CompetingReplica = CompetingReplica { incarnation: 0, id: 0, name: String::new() };
 }

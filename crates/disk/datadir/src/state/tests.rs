@@ -32,7 +32,7 @@ fn full() -> MemberState {
         distrust: Distrust {
             has_lost_entries: true,
             outdated: Some(Outdated::OtherCluster("reason".into())),
-            is_outvoted: true,
+            differs_from_majority: true,
             removed: Some(6),
         },
         operations: Operations {
@@ -45,15 +45,15 @@ fn full() -> MemberState {
         peers: Peers {
             has_met_etcd: true,
             standbys: Some(Standbys { reported: [("standby".into(), 10)].into() }),
-            rival: Some(Rival { incarnation: 11, id: 12, name: "rival".into() }),
+            competing_replica: Some(CompetingReplica { incarnation: 11, id: 12, name: "rival".into() }),
         },
         deployment: Deployment {
             requires_signatures: true,
-            has_second_name: true,
+            has_db_hard_link: true,
             is_named_by_settings: true,
             is_named_by_restore: true,
             rejoin_token: Some("token".into()),
-            allows_takeover: true,
+            allows_conversion: true,
         },
         unreadable: Vec::new(),
     }
@@ -185,7 +185,7 @@ fn an_identity_that_cannot_be_read_is_never_overwritten() {
     assert_eq!(dir.state().unwrap().permits(Action::Start).unwrap_err().condition, Condition::Inaccessible);
     let error = dir.update(|state| state.identity.origin.revision = 1).unwrap_err();
     assert!(error.to_string().starts_with("cannot change"), "{error}");
-    dir.update(|state| state.distrust.is_outvoted = true).unwrap();
+    dir.update(|state| state.distrust.differs_from_majority = true).unwrap();
 }
 
 #[test]

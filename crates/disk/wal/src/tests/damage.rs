@@ -56,7 +56,7 @@ fn is_correct(found: &Recovered, truth: &Recovered, durable: u64) -> bool {
 
 /// The result is the same data, a torn tail cut, or an error; never a log without acknowledged entries.
 #[test]
-fn a_flipped_bit_is_harmless_or_refused_and_never_believed() {
+fn a_flipped_bit_is_harmless_or_refused() {
     let (image, durable) = small_log();
     let mut outcomes = [0; 3];
     for from in [0, 9] {
@@ -232,7 +232,7 @@ fn an_unreadable_sector_is_damage() {
 }
 
 #[test]
-fn a_missing_or_shortened_segment_is_never_a_shorter_log() {
+fn a_missing_or_truncated_segment_is_refused() {
     let (image, durable) = small_log();
     let truth = open(&MemoryDisk::from_image(&image), SEGMENT, 4).unwrap().1;
     for (path, data) in &image {
@@ -257,7 +257,7 @@ fn a_missing_or_shortened_segment_is_never_a_shorter_log() {
 }
 
 #[test]
-fn a_snapshot_from_elsewhere_takes_the_place_of_the_log_once_it_counts() {
+fn a_received_snapshot_replaces_the_log_once_it_is_committed() {
     let disk: Arc<MemoryDisk> = Arc::default();
     let mut wal = create(&disk, SEGMENT);
     wal.append(Some(&state(3, 0, 2)), &[entry(1, 1, b"a"), entry(1, 2, b"b"), entry(1, 3, b"c")]).unwrap();

@@ -25,7 +25,7 @@ fn a_log_is_opened_once() {
 }
 
 #[test]
-fn what_is_not_there_is_said_so() {
+fn a_missing_log_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let missing = dir.path().join("nowhere");
     assert!(!Wal::exists(&RealDisk, &missing).unwrap());
@@ -35,7 +35,7 @@ fn what_is_not_there_is_said_so() {
 
 /// Unknown files are ignored; files left by an earlier run are removed and not reused.
 #[test]
-fn own_stale_files_go_and_foreign_ones_stay() {
+fn stale_temporary_files_are_removed_and_other_files_kept() {
     let disk: Arc<MemoryDisk> = Arc::default();
     drop(create(&disk, 4096));
     for name in ["next.tmp", "0.tmp", "lost+found", "notes.tmp", "0000000000000001.wal"] {

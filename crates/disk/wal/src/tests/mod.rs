@@ -41,7 +41,7 @@ fn open(disk: &Arc<MemoryDisk>, segment_bytes: u64, from: u64) -> Result<(Wal, R
 
 /// Entries of a later version are returned unchanged.
 #[test]
-fn an_entry_of_an_unknown_kind_comes_back_as_it_was() {
+fn an_entry_of_an_unknown_kind_is_read_back_unchanged() {
     let disk = Arc::new(MemoryDisk::default());
     let odd = Entry { kind: EntryKind::Unknown(0x7f), ..entry(1, 1, b"odd") };
     let mut wal = create(&disk, 1 << 16);
@@ -54,7 +54,7 @@ fn an_entry_of_an_unknown_kind_comes_back_as_it_was() {
 
 /// A segment without reserved space works as any other, also at the next start, which needs no free space.
 #[test]
-fn a_disk_with_no_room_to_reserve_is_used_to_the_end() {
+fn the_log_works_on_a_disk_too_full_to_preallocate() {
     let disk = Arc::new(MemoryDisk::default());
     let mut wal = create(&disk, 1 << 10);
     disk.make_scarce();
@@ -79,7 +79,7 @@ fn a_disk_with_no_room_to_reserve_is_used_to_the_end() {
 
 /// A full segment grows while no other can be created; the next one begins as soon as it can.
 #[test]
-fn without_a_file_for_the_next_segment_the_log_goes_on_in_the_last_one() {
+fn the_last_segment_grows_if_no_file_can_be_created() {
     use rustix::io::Errno;
     for errno in [Errno::MFILE, Errno::NFILE, Errno::INTR, Errno::NOSPC, Errno::NOMEM] {
         let disk = Arc::new(MemoryDisk::default());
@@ -118,7 +118,7 @@ fn without_a_file_for_the_next_segment_the_log_goes_on_in_the_last_one() {
 
 /// Errors that are not temporary poison the log.
 #[test]
-fn other_failures_to_prepare_a_file_end_the_log() {
+fn other_failures_to_prepare_a_file_poison_the_log() {
     for is_prepared in [true, false] {
         let disk = Arc::new(MemoryDisk::default());
         let mut wal = create(&disk, 1 << 10);

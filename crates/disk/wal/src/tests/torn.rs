@@ -9,7 +9,7 @@ use crate::Disk as _;
 use crate::memory::MemoryDisk;
 use crate::record::{Encoder, Kind};
 use crate::segment::Reader;
-use crate::torn::{Verdict, judge};
+use crate::torn::{BadRecord, classify};
 use raft::{Persist, PersistId, Snapshot};
 
 /// Recovery returns a prefix of the batch, whichever of its sectors were written.
@@ -26,7 +26,7 @@ fn any_subset_of_the_last_batch_recovers_to_a_prefix_of_it() {
 
 /// A batch that could look torn costs a second write, for its mark.
 #[test]
-fn a_word_of_one_bit_needs_a_mark_only_where_it_could_be_the_frame_of_a_torn_record() {
+fn a_one_bit_word_needs_a_mark_only_as_a_possible_frame() {
     for (offset, length, word_end, needs_mark) in [
         (0, 64, 64, false),
         (0, 512, 512, false),
@@ -70,8 +70,8 @@ fn without_marks_two_chained_records_behind_a_missing_sector_are_damage() {
             let file = MemoryDisk::default().create(path).unwrap();
             file.write_at(&encoder.buf, 0).unwrap();
             let mut reader = Reader::resume(&*file, path, file.size().unwrap(), (0, None));
-            let verdict = judge(&mut reader, 0, is_marked).unwrap();
-            assert_eq!(verdict == Verdict::Torn, is_marked || !is_chained, "{kind:?}: {verdict:?}");
+            let verdict = classify(&mut reader, 0, is_marked).unwrap();
+            assert_eq!(verdict == BadRecord::Torn, is_marked || !is_chained, "{kind:?}: {verdict:?}");
         }
     }
 }

@@ -1,6 +1,6 @@
-//! What a member has made of the changes of members so far, for one that applies a [doubtful](apply::Doubts) entry after etcd has left.
+//! The request for a member's applied configuration. A member that applies an [undecided](apply::UndecidedConfChanges) addition of a learner uses it to learn the outcome, if no etcd member is left to query.
 //!
-//! The response waits for nothing, since all members may be asking each other about the same entry.
+//! The response waits for no read round, since all members may be querying each other about the same entry.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ const APPLIED_MEMBERS: &str = api::access::Route::AppliedMembers.path();
 #[derive(Serialize, Deserialize)]
 struct AppliedMembers {
     cluster_id: u64,
-    /// The sets include at least the entries up to this one.
+    /// The applied index. The sets reflect at least the entries up to this index.
     applied: u64,
     voters: BTreeSet<u64>,
     learners: BTreeSet<u64>,
@@ -44,8 +44,8 @@ pub(super) fn respond(member: &impl LocalMember) -> Response<Bytes> {
     reply(StatusCode::OK, JSON, apply::to_json(&members).to_vec())
 }
 
-/// What the member at `url` knows of `id`. None unless it is of this cluster, and has applied `entry`.
-pub async fn ask(
+/// The role that the member at `url` has for the member `id`. None unless the responder belongs to this cluster and has applied `entry`.
+pub async fn query(
     network: &impl Transport,
     url: &str,
     cluster_id: u64,

@@ -14,10 +14,10 @@ use crate::corruption::{CorruptionHost, hash_at};
 
 const HASH_KV: &str = api::access::Route::HashKv.path();
 
-/// [`HashKv::is_ambiguous`] in a response. In a request, it says that the sender heeds it. etcd does neither.
+/// The header with [`HashKv::is_ambiguous`] in a response. In a request, it shows that the sender understands ambiguous hashes. etcd neither sends nor reads the header.
 const AMBIGUOUS: HeaderName = HeaderName::from_static("x-cairn-ambiguous-hash");
 
-/// Errors of etcd's members, in place of a hash.
+/// The error texts that etcd returns in place of a hash.
 const COMPACTED: &str = "mvcc: required revision has been compacted";
 const FUTURE: &str = "mvcc: required revision is a future revision";
 const OTHER_CLUSTER: &str = "cluster ID mismatch";
@@ -27,11 +27,11 @@ const OTHER_CLUSTER: &str = "cluster ID mismatch";
 pub struct RemoteHash {
     /// The hash of its keys.
     pub hash: u32,
-    /// The revision that the hash takes as the last compacted one.
+    /// The compacted revision at the time of hashing.
     pub compact_revision: i64,
     /// The revision that the member was at when it responded.
     pub current_revision: i64,
-    /// False if the member has shown that its history has no other hash.
+    /// False if the member has shown that equal histories cannot give another hash. See [`HashKv::is_ambiguous`].
     pub is_ambiguous: bool,
 }
 
@@ -133,14 +133,13 @@ pub(super) async fn respond(host: &impl CorruptionHost, request: &Request<Bytes>
     }
 }
 
-/// The compacted revision, if the requested `revision` has an ambiguous hash that its compaction may have changed. A member of
-/// etcd would take such a hash for proof of a difference, so it gets none.
+/// The compacted revision, if the requested `revision` has an ambiguous hash that a compaction may have changed. An etcd member would treat such a hash as proof of a difference, so it gets the error "compacted" instead.
 async fn misleading_compaction(host: &impl CorruptionHost, revision: i64, hash: &HashKv) -> Option<i64> {
     if !hash.is_ambiguous || revision <= hash.compact_revision {
         return None;
     }
     if host.raft().leader() != 0 {
-        // The sender may have applied the compaction before this member. Without a quorum, the known compactions must do.
+        // The sender may have applied the compaction before this member. Without a quorum, only the applied compactions count.
         let _ = host.linearize().await;
     }
     Some(host.store().compact_revision()).filter(|compacted| *compacted >= revision)
@@ -157,8 +156,7 @@ pub async fn request(
     request_within(host, (url, id), first_state, revision, time_limit(host)).await
 }
 
-/// How long another member may take for a hash. etcd reads all values for it. A member
-/// that starts does not wait for that, since a frozen peer would keep it from serving.
+/// The time limit for another member's hash. It grows with the database, because etcd reads all values for a hash. A starting member uses only the request timeout, since a frozen peer would otherwise keep it from serving.
 pub fn time_limit(host: &impl CorruptionHost) -> Duration {
     const BYTES_PER_SECOND: u64 = 50_000_000;
     let is_serving = host.phases().checked.is_set();
@@ -185,7 +183,7 @@ pub async fn request_within(
     Ok(RemoteHash { is_ambiguous: hash.is_ambiguous && !is_unambiguous, ..hash })
 }
 
-/// The revision of the member of etcd at `url`, which shows it nowhere else on its peer port.
+/// The revision of the etcd member at `url`. The hash response is the only place where etcd's peer port shows it.
 pub async fn revision_of_etcd(
     network: &impl Transport,
     url: &str,
@@ -232,7 +230,7 @@ mod tests {
 
     /// What etcd 3.5.1 and 3.7.1 respond.
     #[test]
-    fn answers_of_etcd_are_decoded() {
+    fn etcd_hash_responses_are_decoded() {
         let decode = |status: u16, text: &str| decode(StatusCode::from_u16(status).unwrap(), text.as_bytes());
         let response = |hash, compact_revision, current_revision| {
             Ok(RemoteHash { hash, compact_revision, current_revision, is_ambiguous: compact_revision > 0 })
@@ -251,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_and_answers_have_the_json_of_go() {
+    fn hash_requests_and_responses_match_etcds_json() {
         assert_eq!(serde_json::to_string(&HashRequestJson { revision: 7 }).unwrap(), r#"{"revision":7}"#);
         let reply = HashResponseJson {
             header: HeaderJson { revision: 2 },

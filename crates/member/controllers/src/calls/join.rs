@@ -15,10 +15,10 @@ use crate::membership::joiners;
 
 const JOIN: &str = api::access::Route::Join.path();
 
-/// How long an admission may take: a member is removed, and one is added.
+/// The time limit of an admission, which may need two configuration changes: a removal and an addition.
 pub(super) const ADMISSION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Admits a machine.
+/// Responds to a machine's request to join, with the member list if the machine is admitted.
 pub(super) async fn respond(host: &impl RepairHost, request: &Request<Bytes>) -> Response<Bytes> {
     match joiners::admit(host, request).await {
         Ok(changed) => members::encode(&changed),

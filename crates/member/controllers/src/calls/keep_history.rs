@@ -1,4 +1,4 @@
-//! The `--keep-history` of a member. A response also shows that the member knows tenants and floors.
+//! The request for a member's `--keep-history`. A response also shows that the member supports tenants and compaction floors.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use peer::client;
 use serde::{Deserialize, Serialize};
 
 use super::JSON;
-use crate::capabilities::{self, Obstacle};
+use crate::capabilities::{self, CapabilityError};
 use crate::{LocalMember, MembershipHost};
 
 const KEEP_HISTORY: &str = api::access::Route::KeepHistory.path();
@@ -19,7 +19,7 @@ const KEEP_HISTORY: &str = api::access::Route::KeepHistory.path();
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Wish {
+pub(crate) struct KeepHistoryResponse {
     member: u64,
     seconds: u64,
 }
@@ -30,12 +30,12 @@ pub(crate) fn own(member: &impl LocalMember) -> u64 {
 }
 
 pub(super) fn respond(member: &impl LocalMember) -> Response<Bytes> {
-    let wish = Wish { member: member.id(), seconds: own(member) };
-    reply(StatusCode::OK, JSON, serde_json::to_vec(&wish).expect("numbers make JSON"))
+    let response = KeepHistoryResponse { member: member.id(), seconds: own(member) };
+    reply(StatusCode::OK, JSON, serde_json::to_vec(&response).expect("numbers make JSON"))
 }
 
 /// Asks all other members for their `--keep-history`, in seconds.
-pub(crate) async fn request_all(host: &impl MembershipHost) -> Vec<Result<u64, Obstacle>> {
+pub(crate) async fn request_all(host: &impl MembershipHost) -> Vec<Result<u64, CapabilityError>> {
     let cluster = host.cluster();
     let others: Vec<&apply::Member> =
         cluster.members.values().filter(|other| other.id != host.id()).collect();
@@ -43,11 +43,11 @@ pub(crate) async fn request_all(host: &impl MembershipHost) -> Vec<Result<u64, O
     for other in others {
         requests.push(request(host, other));
     }
-    join_all(requests).await.into_iter().map(|wish| wish.map(|wish| wish.seconds)).collect()
+    join_all(requests).await.into_iter().map(|response| response.map(|response| response.seconds)).collect()
 }
 
-pub(crate) async fn request(host: &impl MembershipHost, other: &apply::Member) -> Result<Wish, Obstacle> {
+pub(crate) async fn request(host: &impl MembershipHost, other: &apply::Member) -> Result<KeepHistoryResponse, CapabilityError> {
     let body = capabilities::probe(host, other, client::get(KEEP_HISTORY), TIMEOUT).await?;
-    let wish = serde_json::from_slice::<Wish>(&body).ok().filter(|wish| wish.member == other.id);
-    wish.ok_or_else(|| Obstacle::Silent(capabilities::name(other)))
+    let response = serde_json::from_slice::<KeepHistoryResponse>(&body).ok().filter(|response| response.member == other.id);
+    response.ok_or_else(|| CapabilityError::Silent(capabilities::name(other)))
 }

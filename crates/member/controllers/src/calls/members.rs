@@ -1,4 +1,4 @@
-//! The member list, and what a process tells about itself in the headers beside it.
+//! The request for the member list. Cairn adds headers that describe the responding process.
 
 use std::time::Duration;
 
@@ -10,19 +10,19 @@ use peer::client;
 
 use super::versions::DOWNGRADE_ENABLED;
 use super::{CLUSTER_ID, JSON, Signing, Transport, hex};
-use crate::identity::Standing;
-use crate::joining::Known;
+use crate::identity::ProcessStatus;
+use crate::joining::ClusterInfo;
 
 /// The time limit of a probe.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The fields of a [`Description`]. Lists have commas, and structures are JSON.
+/// The headers with the fields of a [`Description`]. Lists are separated by commas, and structures are JSON.
 const ORIGIN: HeaderName = HeaderName::from_static("x-cairn-origin");
 const PROCESS: HeaderName = HeaderName::from_static("x-cairn-process");
 const MACHINES: HeaderName = HeaderName::from_static("x-cairn-machines");
-const STANDING: HeaderName = HeaderName::from_static("x-cairn-standing");
+const PROCESS_STATUS: HeaderName = HeaderName::from_static("x-cairn-standing");
 
-/// From a former member: the peer URLs of the present members.
+/// The header in which a former member, now a replica, returns the peer URLs of the present members.
 const MOVED_TO: HeaderName = HeaderName::from_static("x-cairn-moved-to");
 
 /// The path of the member list. A machine that is not a member yet responds there with its own state.
@@ -50,41 +50,41 @@ pub(super) fn encode<'a>(members: impl IntoIterator<Item = &'a apply::Member>) -
 }
 
 /// Decodes a member's response.
-pub fn decode(response: &Response<Bytes>) -> Result<Known, MemberListError> {
+pub fn decode(response: &Response<Bytes>) -> Result<ClusterInfo, MemberListError> {
     if response.status() != StatusCode::OK {
         return Err(MemberListError::Status(response.status()));
     }
     let members = apply::from_json(response.body()).ok_or(MemberListError::Body)?;
     let id = response.headers().get(CLUSTER_ID).and_then(|id| id.to_str().ok());
     let cluster_id = id.and_then(|id| u64::from_str_radix(id, 16).ok()).ok_or(MemberListError::ClusterId)?;
-    Ok(Known { cluster_id, members })
+    Ok(ClusterInfo { cluster_id, members })
 }
 
-/// A member, as it describes itself. etcd leaves out what is optional.
+/// A member's description of itself. An etcd member reports none of the optional fields.
 #[derive(Clone, Debug)]
 pub struct Description {
-    /// Its cluster.
-    pub known: Known,
-    /// Its origin, which is the default unless Cairn knows that it was restored.
+    /// The member's cluster ID and member list.
+    pub cluster_info: ClusterInfo,
+    /// The state with which the member's log began. It has the default value unless Cairn knows that the member was restored.
     pub origin: Origin,
     /// The random number by which the process recognizes its own address.
     pub process: Option<u64>,
     /// The addresses of the machines that its flags name.
     pub machines: Option<Vec<String>>,
-    /// How far it has come.
-    pub standing: Option<Standing>,
+    /// The member's ID, revision and time in service.
+    pub status: Option<ProcessStatus>,
 }
 
 impl Description {
     pub(super) fn encode(&self) -> Response<Bytes> {
-        let mut response = encode(&self.known.members);
+        let mut response = encode(&self.cluster_info.members);
         let headers = response.headers_mut();
-        headers.insert(CLUSTER_ID, hex(self.known.cluster_id));
+        headers.insert(CLUSTER_ID, hex(self.cluster_info.cluster_id));
         headers.extend(self.process.map(|process| (PROCESS, hex(process))));
         for (name, bytes) in [
             (MACHINES, self.machines.as_ref().map(|urls| urls.join(",").into())),
             (ORIGIN, self.origin.state.is_some().then(|| apply::to_json(&self.origin))),
-            (STANDING, self.standing.as_ref().map(apply::to_json)),
+            (PROCESS_STATUS, self.status.as_ref().map(apply::to_json)),
         ] {
             headers.extend(bytes.and_then(|bytes| Some((name, HeaderValue::from_bytes(&bytes).ok()?))));
         }
@@ -93,7 +93,7 @@ impl Description {
 }
 
 /// Asks the process at `url` for its description. None if no member responds.
-pub async fn ask(
+pub async fn query(
     network: &impl Transport,
     url: &str,
     signing: Signing,
@@ -102,11 +102,11 @@ pub async fn ask(
     let response = network.send(url, client::get(MEMBERS), signing, limit).await.ok()?;
     let text = |name: HeaderName| response.headers().get(name)?.to_str().ok();
     Some(Description {
-        known: decode(&response).ok()?,
+        cluster_info: decode(&response).ok()?,
         origin: text(ORIGIN).and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default(),
         process: text(PROCESS).and_then(|number| u64::from_str_radix(number, 16).ok()),
         machines: urls_in(&response, MACHINES),
-        standing: text(STANDING).and_then(|json| serde_json::from_str(json).ok()),
+        status: text(PROCESS_STATUS).and_then(|json| serde_json::from_str(json).ok()),
     })
 }
 
@@ -121,14 +121,14 @@ pub async fn has_quorum(network: &impl Transport, url: &str, limit: Duration) ->
 }
 
 /// The member list at `url`, once that member has applied all that was committed before this call. None if it has no quorum.
-pub async fn ask_current(network: &impl Transport, url: &str) -> Option<Known> {
+pub async fn request_current(network: &impl Transport, url: &str) -> Option<ClusterInfo> {
     if !has_quorum(network, url, PROBE_TIMEOUT).await {
         return None;
     }
-    Some(ask(network, url, Signing::Unsigned, PROBE_TIMEOUT).await?.known)
+    Some(query(network, url, Signing::Unsigned, PROBE_TIMEOUT).await?.cluster_info)
 }
 
-/// The response of a replica to a request for a member. A former member says where its cluster is now.
+/// The response of a replica to a request that only members serve. A former member adds the peer URLs of the cluster that has replaced its own.
 pub fn of_replica(moved_to: Option<Vec<String>>) -> Response<Bytes> {
     let mut response = error(StatusCode::SERVICE_UNAVAILABLE, "this is a replica, and not a member");
     let urls = moved_to.and_then(|urls| HeaderValue::try_from(urls.join(",")).ok());

@@ -1,4 +1,4 @@
-//! The measurements by which a leader ranks the voters, and the patience that it passes to its successor.
+//! The requests of leader placement: the measurements by which a leader ranks the voters, and the [`Appointment`] that it sends to its successor.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use peer::client;
 use serde::{Deserialize, Serialize};
 
 use super::{JSON, TEXT};
-use crate::capabilities::{self, Obstacle};
+use crate::capabilities::{self, CapabilityError};
 use crate::leadership::placement::report;
 use crate::leadership::ranking::{Patience, Report};
 use crate::{MembershipHost, RepairHost};
@@ -17,15 +17,15 @@ use crate::{MembershipHost, RepairHost};
 const LATENCIES: &str = api::access::Route::Latencies.path();
 const APPOINTMENT: &str = api::access::Route::Appointment.path();
 
-/// How long a member may take to report. A longer wait would delay the next survey.
+/// The time limit for a member's report. A longer wait would delay the leader's next poll of the voters.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
-/// What a leader passes to its successor.
+/// The backoff state that a leader passes to its successor, so that the leadership does not keep moving.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Appointment {
     pub(crate) term: u64,
     pub(crate) patience: Patience,
-    /// The recent moves because of bad links.
+    /// The number of recent leadership transfers that bad links have caused.
     #[serde(default)]
     pub(crate) escapes: u32,
 }
@@ -34,10 +34,10 @@ pub(super) fn respond(host: &impl RepairHost) -> Response<Bytes> {
     reply(StatusCode::OK, JSON, apply::to_json(&report(host)))
 }
 
-pub(crate) async fn request(host: &impl MembershipHost, other: &apply::Member) -> Result<Report, Obstacle> {
+pub(crate) async fn request(host: &impl MembershipHost, other: &apply::Member) -> Result<Report, CapabilityError> {
     let body = capabilities::probe(host, other, client::get(LATENCIES), TIMEOUT).await?;
     let report = serde_json::from_slice::<Report>(&body).ok().filter(|report| report.member == other.id);
-    report.ok_or_else(|| Obstacle::Silent(capabilities::name(other)))
+    report.ok_or_else(|| CapabilityError::Silent(capabilities::name(other)))
 }
 
 pub(super) fn respond_appointment(host: &impl MembershipHost, request: &Request<Bytes>) -> Response<Bytes> {
@@ -55,7 +55,7 @@ fn accept(host: &impl MembershipHost, new: &Appointment) {
     }
 }
 
-/// Sets the patience of `leader`, which has just taken over, for its term. A member that does not know the request never moves.
+/// Sends the backoff state to `leader`, which has just been elected, for its current term. An etcd member does not know the request, and needs none, because it never transfers the leadership for latency.
 pub(crate) async fn appoint(host: &impl MembershipHost, leader: u64, patience: Patience, escapes: u32) {
     let (cluster, appointment) =
         (host.cluster(), Appointment { term: host.raft().term(), patience, escapes });
@@ -64,7 +64,7 @@ pub(crate) async fn appoint(host: &impl MembershipHost, leader: u64, patience: P
     }
     let Some(member) = cluster.members.get(&leader) else { return };
     let request = client::post(APPOINTMENT, JSON, apply::to_json(&appointment));
-    if let Err(Obstacle::Silent(name)) = capabilities::probe(host, member, request, TIMEOUT).await {
+    if let Err(CapabilityError::Silent(name)) = capabilities::probe(host, member, request, TIMEOUT).await {
         tracing::warn!(
             name,
             "cannot ask the new leader to keep the leadership; it may transfer the leadership to a member \

@@ -16,7 +16,7 @@ use crate::membership::{self, ChangeError, Changed, MembershipHost};
 /// The path of a promotion. The learner's ID follows, as a decimal number.
 pub(super) const PROMOTE: &str = api::access::Route::Promote.path();
 
-/// Two refusals have the same status and differ in their texts.
+/// The texts of two refusals that have the same HTTP status.
 const NOT_LEARNER: &str = "membership: can only promote a learner member";
 const NOT_READY: &str = "etcdserver: can only promote a learner member which is in sync with leader";
 
@@ -65,13 +65,13 @@ pub(crate) async fn request(
     limit: Duration,
 ) -> Changed {
     let mut request = addressed(leader, client::post(&format!("{PROMOTE}{id}"), TEXT, ""));
-    // The leader checks the caller itself.
+    // The client's token is forwarded, because the leader checks the permission itself.
     if let Some(token) = token.and_then(|token| HeaderValue::from_str(token).ok()) {
         request.headers_mut().insert(AUTHORIZATION, token);
     }
     let is_certificate = token.is_none() && host.engine().shared().auth.is_enabled();
     match host.send(url, request, Signing::Signed, limit).await {
-        // The leader wants a token, or hides another reason. The client must ask it directly.
+        // The leader demands a token, or has failed for a reason that it does not return. A certificate cannot be forwarded, so the client must send the request to the leader directly.
         Ok(response) if is_certificate && response.status() == StatusCode::INTERNAL_SERVER_ERROR => {
             Err(Error::NotLeader.into())
         }
@@ -105,7 +105,7 @@ mod tests {
 
     /// What etcd 3.5.1 and 3.7 respond.
     #[test]
-    fn answers_of_a_leader_to_a_promotion_are_decoded() {
+    fn promotion_responses_are_decoded() {
         let decode = |status: u16, text: &str| decode(StatusCode::from_u16(status).unwrap(), text.as_bytes());
         let members = r#"[{"id":7,"peerURLs":["http://a:1"],"name":"x","clientURLs":["http://a:2"]}]"#;
         let members = decode(200, members).unwrap();

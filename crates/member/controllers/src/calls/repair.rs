@@ -11,13 +11,13 @@ use super::{JSON, Signing, TEXT, Transport, addressed, join};
 use crate::joining::{Condition, Grant, RepairError, RepairRequest};
 use crate::repair::{self, RepairHost, leader};
 
-/// Where the leader reports to a member that its data differ.
+/// The path at which a member is notified that its data may differ from the others'.
 const SUSPECTED: &str = api::access::Route::Suspected.path();
 
-/// Where a damaged member asks the leader for its repair.
+/// The path at which a damaged member requests its repair from the leader.
 const REPAIR: &str = api::access::Route::Repair.path();
 
-/// Where a process reports its random number, and whether it is damaged.
+/// The path at which a process reports its random process ID, and whether its data is damaged.
 const CONDITION: &str = api::access::Route::Condition.path();
 
 /// How long a process may need to report its condition.
@@ -66,12 +66,12 @@ pub(crate) async fn request(
     })
 }
 
-/// Has this member compare its data with the others'. The response says whether it can be repaired.
+/// Makes this member compare its data with the others'. The response body is "true" if the member can be repaired automatically.
 pub(super) fn respond_suspicion(host: &impl RepairHost) -> Response<Bytes> {
     reply(StatusCode::OK, TEXT, repair::suspect(host).to_string())
 }
 
-/// Reports a suspicion to the member `id` at `url`. None if it does not run there.
+/// Notifies the member `id` at `url` that its data may differ. Returns whether it can be repaired automatically, or None if it does not run there.
 pub(crate) async fn report_suspicion(
     transport: &impl Transport,
     url: &str,

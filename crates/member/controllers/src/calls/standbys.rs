@@ -1,4 +1,4 @@
-//! A replica tells the members where it is, so that they can ask it whether it was promoted once it falls silent.
+//! A replica reports its peer URLs to the members. When the reports stop, the members query the replica to learn whether it was promoted.
 
 use std::convert::Infallible;
 use std::time::Duration;

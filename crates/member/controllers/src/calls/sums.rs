@@ -1,4 +1,4 @@
-//! The sums of what a member has applied ([`apply::Sums`]). Only Cairn's members know this call.
+//! The request for a member's checksums of what it has applied ([`apply::Sums`]). Only Cairn's members support it.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
@@ -17,15 +17,14 @@ const SUMS: &str = api::access::Route::Sums.path();
 /// The header with the [`tag`] of the expected response.
 const EXPECTED: &str = "x-cairn-expected";
 
-/// What a member reports of its state. Marks are in the order of their indexes; there are none if its release computes them
-/// in another way, or not at all.
+/// A member's recent checksums. A [`Mark`] is a checksum at one log index, and both lists are sorted by index. A list is empty if the member's release computes that checksum differently, or not at all.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SumsReport {
-    /// The running sum.
+    /// The running checksums of the applied changes.
     pub(crate) marks: Vec<Mark>,
-    /// The checksum of the state.
+    /// The checksums of the users, roles, leases, member list and revision.
     pub(crate) states: Vec<Mark>,
-    /// Whether it has found damage in its own data.
+    /// Whether the member has found damage in its own data.
     pub(crate) is_damaged: bool,
 }
 
@@ -61,13 +60,12 @@ fn encode(report: &SumsReport, (cluster, member): (u64, u64)) -> Vec<u8> {
     serde_json::to_vec(&json).expect("numbers make JSON")
 }
 
-/// A hash of a response. Builds that compute it differently only send each other whole reports.
+/// A hash of a response body, like an ETag. Builds that hash differently still work, but always exchange whole reports.
 fn tag(body: &[u8]) -> HeaderValue {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(body).into()
 }
 
-/// Responds with this member's report, unless it is the one that the request expects. It has some kilobytes, and is usually the
-/// same on all members of an idle cluster.
+/// Responds with this member's report, or with 204 if the report is the one that the request expects. A report has some kilobytes, and is usually the same on all members of an idle cluster.
 pub(super) fn respond(host: &impl CorruptionHost, request: &Request<Bytes>) -> Response<Bytes> {
     let body = encode(&SumsReport::of(host), (host.engine().cluster_id(), host.id()));
     match request.headers().get(EXPECTED) == Some(&tag(&body)) {
@@ -106,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sums_of_other_releases_are_compared_as_far_as_they_are_comparable() {
+    fn checksums_in_other_formats_are_ignored() {
         let report = |marks, states| Some(SumsReport { marks, states, is_damaged: false });
         let marks = || vec![Mark { index: 4, sum: 7 }];
         let of = |format: u32, state_format: u32| {

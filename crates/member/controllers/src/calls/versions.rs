@@ -30,7 +30,7 @@ pub(crate) struct Versions {
 }
 
 impl Versions {
-    /// Those of this member.
+    /// The versions of this member and its cluster.
     pub(crate) fn of(cluster: &Cluster) -> Versions {
         Versions {
             etcdserver: ETCD_VERSION.to_owned(),

@@ -1,15 +1,11 @@
 //! Automatic compaction: `--auto-compaction-mode` and `--auto-compaction-retention`, by etcd's rules.
 //!
-//! - *periodic*: the revision is noted ten times a period, or ten times an hour if the period is longer. After the first
-//!   period, the revision of one period ago is compacted, every period or every hour.
-//! - *revision*: every five minutes, all revisions but the latest ones.
+//! - *periodic*: the revision is sampled ten times a period, or ten times an hour if the period is longer. After the first period, the revision of one period ago is compacted, every period or every hour.
+//! - *revision*: every five minutes, all revisions but the latest ones are compacted.
 //!
-//! Every member notes revisions, so that a new leader can go on. Only the leader compacts. [`Schedule`] gets the time
-//! as an argument.
+//! Every member samples revisions, so that a new leader can continue. Only the leader compacts. [`Schedule`] gets the time as an argument.
 //!
-//! These notes use the monotonic clock and are lost at a restart. During the first period after a start, the revision comes
-//! from the member's stored map of times instead. Otherwise a member that restarts more often than its period would never
-//! compact.
+//! The samples use the monotonic clock and are lost at a restart. During the first period after a start, the revision comes from the member's stored time index instead. Otherwise a member that restarts more often than its period would never compact.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,23 +17,23 @@ use super::CompactionHost;
 use crate::waits::{self, Work};
 use crate::{AutoCompaction, ProposalError};
 
-/// How often the latest revisions are counted (etcd's figure).
+/// The interval between two compactions in the mode *revision* (etcd's figure).
 const REVISION_INTERVAL: Duration = Duration::from_secs(300);
 /// The longest time between two compactions (etcd's figure).
 const HOUR: Duration = Duration::from_secs(3600);
-/// How often revisions are noted in the time between two compactions (etcd's figure).
+/// The number of samples between two periodic compactions (etcd's figure).
 const SAMPLES: u32 = 10;
-/// The shortest time between two notes, for any period: etcd divides by zero.
+/// The shortest time between two samples. Without it, a tiny period would cause a division by zero, as it does in etcd.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The schedule of compactions. A turn is [`Schedule::note`], a pause, and [`Schedule::due`].
+/// The schedule of compactions. In each turn, the caller calls [`Schedule::sample`], sleeps for [`Schedule::pause`], and calls [`Schedule::due`].
 #[derive(Debug)]
 #[expect(missing_docs, reason = "the variants are those of `AutoCompaction`")]
 pub enum Schedule {
     Periodic {
         period: Duration,
-        /// The revisions at the beginning of the turns. After one period, the first is of one period ago.
-        noted: VecDeque<i64>,
+        /// The revisions at the beginning of the turns. Once a period has passed, the first sample is one period old.
+        samples: VecDeque<i64>,
         started: Duration,
         /// The time of the last compaction.
         last: Option<Duration>,
@@ -55,7 +51,7 @@ impl Schedule {
         match kind {
             AutoCompaction::Off => None,
             AutoCompaction::Periodic(period) => {
-                Some(Self::Periodic { period, noted: VecDeque::new(), started: now, last: None, done: 0 })
+                Some(Self::Periodic { period, samples: VecDeque::new(), started: now, last: None, done: 0 })
             }
             AutoCompaction::Revision(kept) => Some(Self::Revision { kept, done: 0 }),
         }
@@ -69,14 +65,14 @@ impl Schedule {
         }
     }
 
-    /// Begins a turn at the revision `current`.
-    pub fn note(&mut self, current: i64) {
+    /// Begins a turn, and samples the revision `current`.
+    pub fn sample(&mut self, current: i64) {
         let rest = self.pause();
-        if let Self::Periodic { period, noted, .. } = self {
-            noted.push_back(current);
+        if let Self::Periodic { period, samples, .. } = self {
+            samples.push_back(current);
             let most = period.as_nanos() / rest.as_nanos() + 1;
-            if noted.len() as u128 > most {
-                noted.pop_front();
+            if samples.len() as u128 > most {
+                samples.pop_front();
             }
         }
     }
@@ -94,12 +90,12 @@ impl Schedule {
             return None;
         }
         match self {
-            Self::Periodic { period, noted, started, last, done } => {
+            Self::Periodic { period, samples, started, last, done } => {
                 if last.is_some_and(|last| now.saturating_sub(last) < (*period).min(HOUR)) {
                     return None;
                 }
-                let is_noted = now.saturating_sub(*started) >= *period;
-                let revision = if is_noted { *noted.front()? } else { recall(*period)? };
+                let has_full_period = now.saturating_sub(*started) >= *period;
+                let revision = if has_full_period { *samples.front()? } else { recall(*period)? };
                 (revision > *done).then_some(revision)
             }
             Self::Revision { kept, done } => {
@@ -109,7 +105,7 @@ impl Schedule {
         }
     }
 
-    /// Notes that `revision` is compacted.
+    /// Records that `revision` is compacted.
     pub fn done(&mut self, now: Duration, revision: i64) {
         match self {
             Self::Periodic { last, done, .. } => (*last, *done) = (Some(now), revision),
@@ -128,7 +124,7 @@ pub(crate) async fn run(host: &impl CompactionHost) {
         AutoCompaction::Off => return,
     };
     loop {
-        schedule.note(host.store().current_revision());
+        schedule.sample(host.store().current_revision());
         host.sleep(schedule.pause()).await;
         let (leads, current) = (host.raft().is_leader(), host.store().current_revision());
         let began = host.now();
@@ -140,7 +136,7 @@ pub(crate) async fn run(host: &impl CompactionHost) {
             None => host.commit(CompactionRequest { revision, physical: false }, None).await,
         };
         match outcome {
-            // Another compaction may have been faster.
+            // The rejection means that another request has compacted this revision already.
             Ok(()) | Err(ProposalError::Rejected(Rejection::Compacted)) => {
                 let took = host.now() - began;
                 tracing::info!(revision, retention = kept, ?took, "completed auto {name} compaction");
@@ -193,7 +189,7 @@ mod tests {
             let mut compacted = Vec::new();
             for turn in 1..=turns {
                 self.revision += i64::from(!self.held);
-                self.schedule.note(self.revision);
+                self.schedule.sample(self.revision);
                 self.stored.iter_mut().for_each(|stored| stored.push((self.now, self.revision)));
                 self.now += self.schedule.pause();
                 let recall =

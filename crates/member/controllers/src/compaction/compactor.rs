@@ -1,4 +1,4 @@
-//! Removes compacted versions in limited steps, and then repacks the values that are left.
+//! Removes compacted versions from the database in batches, and then repacks the remaining values to free their space.
 
 use std::time::Duration;
 
@@ -10,8 +10,7 @@ use mvcc::ProgressState;
 use super::CompactionHost;
 use crate::Measurement;
 
-/// The pause after hashing, as a multiple of its time. A client that compacts a large store every second gets fewer
-/// hashes, not more of the disk.
+/// The pause after hashing, as a multiple of the time that the hashing took. If a client compacts a large store every second, some compactions are not hashed, so that the disk does not stay busy.
 const HASH_PAUSE_FACTOR: u32 = 20;
 
 /// If hashing takes no longer than this, it happens at every compaction.
@@ -36,7 +35,7 @@ pub struct Compactor {
     /// The rows that this compaction has removed.
     removed: usize,
     repacking: Repacking,
-    /// After a start the last compaction is usually complete, and is not reported again.
+    /// Whether this process has finished a compaction. The first one after a start was usually complete before, and is not reported again.
     has_finished_one: bool,
     next_hash: Duration,
 }

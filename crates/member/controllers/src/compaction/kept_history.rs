@@ -1,6 +1,6 @@
-//! `--keep-history`: proposes the real compactions that follow the floors of clients (`apply::tenancy`).
+//! `--keep-history`: a client's compaction then only raises a *floor*, below which its reads fail (`apply::tenancy`). This module proposes the real compactions, which delete the history below the floors later.
 //!
-//! - The cluster keeps the longest time that a member asks for. So a rolling restart loses no history.
+//! - The cluster keeps history for the longest `--keep-history` of any member, so a rolling restart loses no history.
 //! - The leader compacts what has expired.
 //! - Space wins over history: any member or replica that is short of it compacts earlier, the oldest history first.
 
@@ -13,17 +13,17 @@ use apply::tenancy::{Tenancy, TenancyChange};
 use super::CompactionHost;
 use super::quota::percent;
 use crate::calls::keep_history;
-use crate::capabilities::Obstacle;
+use crate::capabilities::CapabilityError;
 use crate::{AutoCompaction, MembershipHost, sleep_until_aligned_tick};
 
-/// The intervals at which space is checked, and at which flags and times are.
+/// How often the free space is checked, and how often the members' flags and the age of the history are checked.
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
 const TIME_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The percentage of the quota above which history is removed early.
 const QUOTA_PERCENT: u64 = 70;
 
-/// Follows the flags of the members and, on the leader, the time.
+/// Keeps the cluster's retention in line with the members' flags and, on the leader, compacts expired history. Never returns.
 pub(crate) async fn monitor_time(host: &(impl CompactionHost + MembershipHost)) {
     loop {
         sleep_until_aligned_tick(host, TIME_INTERVAL).await;
@@ -34,7 +34,7 @@ pub(crate) async fn monitor_time(host: &(impl CompactionHost + MembershipHost)) 
     }
 }
 
-/// Proposes the longest time of all members, if this member's differs from the cluster's.
+/// Proposes the longest `--keep-history` of all members, if this member's flag differs from the cluster's retention.
 pub(crate) async fn follow_flags(host: &(impl CompactionHost + MembershipHost)) {
     let (own, kept) = (keep_history::own(host), host.cluster().tenancy.keep_history().as_secs());
     let is_due = own > kept || own < kept && host.raft().is_leader();
@@ -42,7 +42,7 @@ pub(crate) async fn follow_flags(host: &(impl CompactionHost + MembershipHost)) 
     let before = std::mem::replace(&mut *host.compaction().obstacle.lock(), decision.clone().err());
     match decision {
         Ok(seconds) if seconds != kept => {
-            // After a failure, the next turn tries again.
+            // After a failure, the next call retries.
             if host.commit(StateChange::from(TenancyChange::KeepHistory(seconds)), None).await.is_ok() {
                 let time = go_compat::show_duration(Duration::from_secs(seconds));
                 tracing::info!("keep-history" = time, "changed how long the cluster keeps history");
@@ -55,10 +55,10 @@ pub(crate) async fn follow_flags(host: &(impl CompactionHost + MembershipHost)) 
     }
 }
 
-/// The time rises only if all members know floors, and falls only if none may want more.
-fn decide(own: u64, kept: u64, others: Vec<Result<u64, Obstacle>>) -> Result<u64, Obstacle> {
+/// The cluster's new retention in seconds, from this member's flag, the present retention and the other members' responses. The retention rises only if all members support floors, and falls only if no member may have a longer flag.
+fn decide(own: u64, kept: u64, others: Vec<Result<u64, CapabilityError>>) -> Result<u64, CapabilityError> {
     others.into_iter().try_fold(own, |longest, other| match other {
-        Err(Obstacle::TooOld(_)) if own < kept => Ok(longest),
+        Err(CapabilityError::RunsEtcd(_)) if own < kept => Ok(longest),
         other => Ok(longest.max(other?)),
     })
 }
@@ -69,7 +69,7 @@ async fn compact_expired(host: &impl CompactionHost) {
     if host.raft().is_leader()
         && let Some(revision) = due(&cluster.tenancy, compacted, has_retention, |ago| host.revision_ago(ago))
     {
-        // After a failure, the next turn tries again.
+        // After a failure, the next call retries.
         let _ = host.commit(CompactionRequest { revision, physical: false }, None).await;
     }
 }
@@ -81,7 +81,7 @@ pub fn due(
     has_retention: bool,
     revision_ago: impl Fn(Duration) -> Option<i64>,
 ) -> Option<i64> {
-    // Each compaction walks the index, so history grows an eighth too long before the next one.
+    // Each compaction walks the whole index. To make compactions rare, one is due only when the history exceeds the retention by an eighth.
     let is_due = tenancy.highest_floor() > compacted
         && tenancy.expired(has_retention, |ago| revision_ago(ago + ago / 8)) > compacted;
     is_due.then(|| tenancy.expired(has_retention, revision_ago)).filter(|revision| *revision > compacted)
@@ -101,7 +101,7 @@ pub async fn monitor_space(host: &impl CompactionHost) {
         {
             continue;
         }
-        // The last compaction may free enough.
+        // Wait until the rows of the last compaction are removed, which may free enough space.
         host.removed(compacted).await;
         let Some(shortage) = shortage(host).await.filter(|_| host.store().compact_revision() == compacted)
         else {
@@ -121,7 +121,7 @@ pub async fn monitor_space(host: &impl CompactionHost) {
     }
 }
 
-/// What this process is short of, as the predicate of a sentence.
+/// Describes the shortage of space, if there is one. The text continues a sentence that begins with the member's name.
 async fn shortage(host: &impl CompactionHost) -> Option<String> {
     let (quota, used) = (host.engine().shared().quota.limit(), host.engine().backend().size_in_use());
     match quota.filter(|quota| percent(used, *quota) >= QUOTA_PERCENT) {
@@ -135,8 +135,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_time_of_all_members_counts() {
-        let (old, silent) = (|| Err(Obstacle::TooOld("m2".into())), || Err(Obstacle::Silent("m2".into())));
+    fn the_longest_keep_history_of_all_members_applies() {
+        let (old, silent) = (|| Err(CapabilityError::RunsEtcd("m2".into())), || Err(CapabilityError::Silent("m2".into())));
         assert_eq!(decide(60, 0, vec![Ok(0), Ok(90)]), Ok(90));
         assert_eq!(decide(0, 60, vec![Ok(0), Ok(60)]), Ok(60), "one member still asks for it");
         assert_eq!(decide(0, 60, vec![Ok(0), Ok(0)]), Ok(0));

@@ -18,7 +18,7 @@ use crate::{CompactionHost, Measurement, sleep_until_aligned_tick};
 /// The interval at which the store is compared with the quota.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The same for tenants.
+/// The interval at which the tenants are compared with their quotas.
 const TENANT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The percentage of a quota at which there is a warning.
@@ -26,10 +26,10 @@ pub const WARN: u64 = api::tenants::WARN_PERCENT.unsigned_abs();
 
 /// The percentage of the quota below which the alarm is disarmed, once the store has been there for `ROOM_FOR`.
 pub const ROOM: u64 = 90;
-/// `cairn status` calls this a minute.
+/// How long the store must stay below [`ROOM`]. The text of `cairn status` promises "a minute", so change both together.
 const ROOM_FOR: Duration = Duration::from_secs(60);
 
-/// Monitors the quota. A member without one may still have the alarm of an earlier start.
+/// Monitors the quota. It runs without a quota too, since the alarm of an earlier start may still be raised.
 pub(crate) async fn monitor(member: &impl CompactionHost) {
     let quota = member.engine().shared().quota.limit().filter(|quota| *quota > 0).unwrap_or(u64::MAX);
     let mut usage = QuotaState::default();
@@ -88,7 +88,7 @@ pub(crate) async fn monitor_tenants(member: &impl CompactionHost) {
 }
 
 /// Of the members with an alarm, those for which the member `own` may clear it: itself, and those that the cluster does not have.
-/// An alarm of ID 0 was raised by hand, and stays.
+/// An alarm for member ID 0 was raised by an operator, and stays.
 pub fn clearable(mut alarmed: Vec<u64>, own: u64, cluster: &Cluster) -> Vec<u64> {
     let is_gone = |id: &u64| {
         if planted::is("restored-alarm-stays") {
@@ -117,7 +117,7 @@ enum QuotaAction {
 #[derive(Default)]
 struct QuotaState {
     warned: bool,
-    /// Since when there has been room during the alarm.
+    /// The time since which the store has been below [`ROOM`] while the alarm is raised.
     room_since: Option<Duration>,
 }
 
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_alarms_of_another_member_and_of_an_operator_are_left_to_them() {
+    fn alarms_of_other_members_and_operators_are_not_cleared() {
         let members = [1, 2].map(|id| (id, apply::Member { id, ..apply::Member::default() }));
         let cluster = Cluster { members: members.into(), removed: [3].into(), ..Cluster::default() };
         assert_eq!(clearable(vec![0, 1, 2, 3, 4], 1, &cluster), [1, 3, 4]);

@@ -1,31 +1,30 @@
-//! Decides when an alarm `CORRUPT` ends. Without I/O.
+//! Decides when the leader clears an alarm `CORRUPT`. The module does no I/O.
 //!
-//! | the alarm names | it ends when |
+//! | the alarm names | it is cleared |
 //! |---|---|
 //! | a removed member | at once |
-//! | a member | its data equal those of a majority, and it reports no damage |
-//! | member 0 | the data of all members are equal, or other alarms name the damaged ones |
+//! | a member | when its data equals that of a majority, and it reports no damage |
+//! | member 0 (an unknown member) | when the data of all members is equal, or other alarms name the damaged members |
 //!
-//! An operator can raise the alarm too, and equal data do not end that one. The log does not say who raised an alarm, so
-//! equal data end it only if this member has seen a cause: a difference, or the removal of a member while it was raised.
+//! An operator can raise the alarm too, and equal data must not clear such an alarm. The log does not record who raised an alarm, so equal data clears it only if this member has seen a cause: a difference, or the removal of a member while the alarm was raised.
 
 use std::collections::BTreeMap;
 
 use apply::Cluster;
 
-use super::verdict::{Findings, Ids, UNKNOWN_MEMBER, is_majority};
+use super::findings::{Findings, Ids, UNKNOWN_MEMBER, is_majority};
 
-/// What one member has seen of the raised alarms.
+/// The causes of the raised alarms that this member has seen.
 #[derive(Default)]
 pub(super) struct Causes {
-    /// Whether a cause was seen, by the member that the alarm names.
+    /// Whether a cause was seen, by the ID of the member that the alarm names.
     is_seen: BTreeMap<u64, bool>,
     /// The number of removed members at the last call of [`Causes::follow`].
     removed: Option<usize>,
 }
 
 impl Causes {
-    /// Follows the raised alarms and the member list. Every member calls it regularly, since any may lead later.
+    /// Updates the state from the raised alarms and the member list. Every member calls it regularly, since any member may lead later.
     pub(super) fn follow(&mut self, raised: &Ids, cluster: &Cluster) {
         let removed = cluster.removed.len();
         let has_removed = self.removed.replace(removed).is_some_and(|before| before < removed);
@@ -44,7 +43,7 @@ impl Causes {
         }
     }
 
-    /// The raised alarms whose cause is gone. The findings of a full comparison show the most.
+    /// The raised alarms whose cause is gone. Only the findings of a comparison of all data can show that members are equal.
     pub(super) fn ended(&self, raised: &Ids, findings: &Findings, cluster: &Cluster) -> Ids {
         let voters = cluster.voters();
         let damaged = findings.damaged(&voters, &Ids::new());
@@ -69,7 +68,7 @@ impl Causes {
 
 #[cfg(test)]
 mod tests {
-    use super::super::verdict::tests::{with_hashes, with_states};
+    use super::super::findings::tests::{with_hashes, with_states};
     use super::*;
 
     const NONE: [u64; 0] = [];
@@ -89,14 +88,14 @@ mod tests {
     }
 
     #[test]
-    fn the_alarm_of_a_removed_member_ends_and_that_of_an_operator_stays() {
+    fn a_removed_members_alarm_is_cleared_but_not_an_operators() {
         let (causes, three) = (&mut Causes::default(), cluster(3, &[9]));
         assert_eq!(round(causes, &[0, 2, 9, 77], &Findings::default(), &three), [9]);
         assert_eq!(round(causes, &[0, 2, 77], &with_hashes(&[7, 7, 7]), &three), NONE);
     }
 
     #[test]
-    fn the_alarm_of_a_member_ends_when_its_data_are_those_of_a_majority() {
+    fn an_alarm_is_cleared_when_the_member_matches_a_majority() {
         let (causes, three) = (&mut Causes::default(), cluster(3, &[]));
         assert_eq!(round(causes, &[2], &with_hashes(&[7, 8, 7]), &three), NONE);
         assert_eq!(round(causes, &[2], &with_hashes(&[7, 0, 7]), &three), NONE, "it is down");
@@ -119,13 +118,13 @@ mod tests {
 
     /// etcd names followers that differ from the leader.
     #[test]
-    fn alarms_of_healthy_members_end() {
+    fn alarms_of_healthy_members_are_cleared() {
         let ended = round(&mut Causes::default(), &[1, 2, 3], &with_hashes(&[8, 7, 7]), &cluster(3, &[]));
         assert_eq!(ended, [2, 3]);
     }
 
     #[test]
-    fn the_alarm_of_member_0_ends_when_all_agree_or_the_damaged_member_is_named() {
+    fn member_0_alarm_is_cleared_by_agreement_or_a_named_member() {
         let (causes, three) = (&mut Causes::default(), cluster(3, &[]));
         assert_eq!(round(causes, &[0], &with_hashes(&[7, 8, 0]), &three), NONE);
         assert_eq!(round(causes, &[0], &with_hashes(&[7, 0, 7]), &three), NONE, "the damaged member is down");
@@ -135,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_ends_the_alarm_of_member_0_after_a_member_was_removed() {
+    fn a_new_leader_clears_the_member_0_alarm_after_a_removal() {
         let causes = &mut Causes::default();
         causes.follow(&[0].into(), &cluster(3, &[]));
         let mut replaced = cluster(2, &[3]);

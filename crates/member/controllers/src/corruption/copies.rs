@@ -1,37 +1,34 @@
-//! Keeps data that are in dispute from being copied.
+//! Keeps a leader whose data may be damaged from copying it to other members.
 //!
-//! A snapshot is a copy of the leader's data. Its receiver would agree with the leader in every later comparison, and the two
-//! could outvote a healthy member. So while the alarm `CORRUPT` names the leader or member 0, the leader sends no snapshot, and no
-//! member is added or promoted. Nor does a leader send one against its own `standing`. A difference may not be known yet, so the leader also compares its data with the other voters'
-//! before it sends a snapshot to a new member.
+//! A snapshot is a copy of the leader's data. Its receiver would agree with the leader in every later comparison, and the two could form a majority against a healthy member. So while the alarm `CORRUPT` names the leader or member 0 (an unknown member), the leader sends no snapshot, and no member is added or promoted. A leader also sends none if its own comparison (`consistency_status`) forbids that. A difference may not be known yet, so the leader compares its data with the other voters' before it sends a snapshot to a new member.
 
 use std::sync::atomic::Ordering;
 
 use datadir::Action;
 
 use super::peer_hashes::{hash_at, request_hashes_of};
-use super::verdict::{Findings, UNKNOWN_MEMBER};
-use super::{RETRY, raised, standing};
+use super::findings::{Findings, UNKNOWN_MEMBER};
+use super::{RETRY, raised, consistency_status};
 use crate::{LocalMember, RepairHost};
 
-/// True if an alarm says that the leader's data may be the damaged ones.
+/// True if the alarm `CORRUPT` names the leader or an unknown member, so that the leader's data may be damaged.
 pub(crate) fn is_leader_disputed(host: &impl LocalMember) -> bool {
     let raised = raised(host);
     raised.contains(&UNKNOWN_MEMBER) || raised.contains(&host.raft().leader())
 }
 
-/// Whether this leader may send a snapshot to the member `to`. A refusal is delayed, because raft asks again at once.
+/// Whether this leader may send a snapshot to the member `to`. A refusal is delayed, because Raft would request the snapshot again at once.
 pub async fn may_send_snapshot(host: &impl RepairHost, to: u64) -> bool {
     let cluster = host.cluster();
     let voters = cluster.voters();
-    // Without the only other voter nothing can be committed, not even the end of the alarm.
+    // In a cluster of two voters, nothing can be committed without the other voter, not even the entry that clears the alarm.
     if voters.len() == 2 && voters.contains(&to) {
         return true;
     }
     let is_new = !cluster.members.get(&to).is_some_and(apply::Member::has_started);
     let check = async {
-        let is_disputed = is_leader_disputed(host) || is_new && is_in_doubt(host).await;
-        if !is_disputed && standing(host).permits(Action::SendSnapshot) {
+        let is_disputed = is_leader_disputed(host) || is_new && is_undecided(host).await;
+        if !is_disputed && consistency_status(host).permits(Action::SendSnapshot) {
             return true;
         }
         host.sleep(4 * RETRY).await;
@@ -50,7 +47,7 @@ pub async fn may_send_snapshot(host: &impl RepairHost, to: u64) -> bool {
 
 /// True if a voter has other data than this member, and no majority agrees with this one. The next check of the sums then
 /// compares all data, and raises the alarm.
-async fn is_in_doubt(host: &impl RepairHost) -> bool {
+async fn is_undecided(host: &impl RepairHost) -> bool {
     let cluster = host.cluster();
     let mut voters = cluster.voters();
     voters.retain(|id| {
@@ -67,5 +64,5 @@ async fn is_in_doubt(host: &impl RepairHost) -> bool {
     if findings.has_difference() {
         host.repairs().has_found_difference.store(true, Ordering::Relaxed);
     }
-    findings.is_in_doubt(host.id(), &voters)
+    findings.is_undecided(host.id(), &voters)
 }

@@ -1,8 +1,6 @@
 //! Compares the member lists of all members, etcd's included.
 //!
-//! Every verdict of a majority assumes that the members agree on who they are. Releases up to 0.6.0 added learners that etcd had refused, and
-//! most members of such a cluster can have the same wrong list. So while the lists differ, no alarm names a member, and no repair
-//! replaces one.
+//! A decision by majority assumes that all members have the same member list. Releases up to 0.6.0 added learners that etcd had refused, and most members of such a cluster can have the same wrong list. So while the lists differ, no alarm names a member, and no repair replaces a member.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +9,7 @@ use futures_util::future::join_all;
 
 use super::raised;
 use crate::calls::members::{self, PROBE_TIMEOUT};
-use crate::joining::Known;
+use crate::joining::ClusterInfo;
 use crate::{RepairHost, Signing, capabilities, membership};
 
 /// What must be equal: the ID, the role and the peer URLs of each member.
@@ -21,8 +19,7 @@ fn list<'a>(members: impl IntoIterator<Item = &'a Member>) -> List<'a> {
     members.into_iter().map(|one| (one.id, one.is_learner, one.peer_urls.iter().collect())).collect()
 }
 
-/// Keeps [`crate::repair::Repairs::other_member_list`] current. The sums show when the lists of Cairn's members begin to differ, so
-/// this asks only during an alarm or beside etcd. Never returns.
+/// Keeps [`crate::repair::Repairs::other_member_list`] current. The comparison of sums raises an alarm when the lists of Cairn's members differ, so the lists are requested only during an alarm, while a member runs etcd, or while a difference is known. Never returns.
 pub(super) async fn monitor(host: &impl RepairHost) {
     loop {
         if !raised(host).is_empty()
@@ -36,7 +33,7 @@ pub(super) async fn monitor(host: &impl RepairHost) {
     }
 }
 
-/// The name of a member that has another list than this one after the same entries. A member that is down or behind has none.
+/// The name of a member that has another list than this member after the same entries. Members that are down or behind are skipped.
 ///
 /// # Errors
 /// A list is different, and no read round shows whether this member is behind.
@@ -53,24 +50,24 @@ pub(crate) async fn compare(host: &impl RepairHost) -> Result<Option<String>, en
 }
 
 async fn differs(host: &impl RepairHost, other: &Member) -> Result<Option<String>, engine::Error> {
-    let is_different = |known: &Known| {
-        known.cluster_id == host.engine().cluster_id()
-            && list(&known.members) != list(host.cluster().members.values())
+    let is_different = |cluster_info: &ClusterInfo| {
+        cluster_info.cluster_id == host.engine().cluster_id()
+            && list(&cluster_info.members) != list(host.cluster().members.values())
     };
     for url in membership::urls_of(host, other) {
-        let Some(first) = members::ask(host, &url, Signing::Unsigned, PROBE_TIMEOUT).await else { continue };
-        if !is_different(&first.known) {
+        let Some(first) = members::query(host, &url, Signing::Unsigned, PROBE_TIMEOUT).await else { continue };
+        if !is_different(&first.cluster_info) {
             break;
         }
-        // Its current list is that after an entry between two read rounds, during which this member's list has not changed.
+        // Either member may just be behind. So the other list is requested again between two read rounds, and counts only if this member's list has not changed between them.
         host.linearize().await?;
         let before = host.cluster();
-        let current = members::ask_current(host, &url).await;
+        let current = members::request_current(host, &url).await;
         host.linearize().await?;
         let after = host.cluster();
         let is_steady =
             list(before.members.values()) == list(after.members.values()) && before.removed == after.removed;
-        return Ok((is_steady && current.is_some_and(|known| is_different(&known)))
+        return Ok((is_steady && current.is_some_and(|cluster_info| is_different(&cluster_info)))
             .then(|| capabilities::name(other)));
     }
     Ok(None)

@@ -1,4 +1,4 @@
-//! The hashes and sums of this member and of all others.
+//! Collects the hashes and checksums of this member and of all others, for the corruption checks.
 
 use futures_util::future::join_all;
 use mvcc::{HashKv, ReadError};
@@ -64,7 +64,7 @@ pub(super) async fn request_hashes_of(
     .await
 }
 
-/// The reports of all members that respond with one, this one's first.
+/// The checksum reports by member ID: first that of this member, then those of all members that respond.
 pub(super) async fn request_sums(host: &impl CorruptionHost) -> Vec<(u64, SumsReport)> {
     let (own, cluster) = ((host.id(), SumsReport::of(host)), host.cluster());
     let others =

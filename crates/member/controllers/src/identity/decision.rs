@@ -1,18 +1,20 @@
-//! The one table that admits or refuses a peer, or stops this member.
+//! The decision table that admits or refuses a peer, or stops this member.
+//!
+//! The parent module explains origins, directory IDs and unconfirmed peers.
 
 use backup::Origin;
 use peer::{Greeting, Refusal};
 use raft::quorum::majority;
 
 use super::{Identity, Objection, View};
-use crate::joining::Known;
+use crate::joining::ClusterInfo;
 
 /// A member's response to a request for its member list.
 #[derive(Clone, Copy)]
 pub struct Probed<'a> {
-    /// Its cluster.
-    pub known: &'a Known,
-    /// Its origin, which is the default unless Cairn knows that it was restored.
+    /// The responder's cluster ID and member list.
+    pub cluster_info: &'a ClusterInfo,
+    /// The state with which the responder's log began. It has the default value unless Cairn knows that the responder was restored.
     pub origin: &'a Origin,
 }
 
@@ -23,52 +25,52 @@ pub enum Evidence<'a> {
     Request(Greeting<'a>),
     /// A peer has opened the stream that this member requested, or is about to be sent a message.
     Response {
-        /// Its ID.
+        /// The peer's ID.
         from: u64,
-        /// The origin that it presents.
+        /// The origin that the peer presents.
         origin: Option<&'a str>,
     },
     /// A restored member has probed a peer.
     Probe {
-        /// Its ID.
+        /// The peer's ID.
         from: u64,
-        /// Its response.
+        /// The peer's response.
         theirs: Probed<'a>,
-        /// It has this member's hash at the restored revision.
+        /// Whether the peer has this member's hash at the restored revision.
         has_same_hash: bool,
     },
     /// The requests that this member has refused lately.
     Refusals,
     /// A peer has sent a request, and a later linearizable read has shown that this member's log never added it.
-    Stranger {
-        /// Its member list, which has both.
-        theirs: &'a Known,
-        /// It remembers this very data directory.
+    UnknownPeer {
+        /// The peer's member list, which has both the peer and this member.
+        theirs: &'a ClusterInfo,
+        /// Whether the peer remembers the ID of this member's data directory.
         has_met: bool,
-        /// All such peers that have responded.
+        /// The IDs of all unknown peers that have responded to a probe.
         responding: &'a [u64],
     },
     /// Another process has responded at the address of one of the cluster's machines.
     Machine(super::Machine<'a>),
     /// A standby was promoted without its source.
     Failover {
-        /// What it has recorded.
+        /// The standby's record of the failover.
         failover: backup::Failover,
-        /// This member has just applied all committed entries.
+        /// Whether this member has just applied all committed entries.
         is_current: bool,
     },
 }
 
 /// The result of [`decide`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// Nothing speaks against the peer, or against this member.
+pub enum IdentityDecision {
+    /// The evidence shows no fault of the peer or of this member.
     Admit,
-    /// The two exchange nothing, and both go on.
+    /// This member exchanges no messages with the peer, and both keep running.
     Refuse(Refusal),
     /// This member must not begin to serve until there is other evidence.
     Wait,
-    /// The same for one that accepts clients already. Its next start waits.
+    /// This member already accepts clients, and must exit so that its next start waits.
     Exit,
     /// This member must not serve with its data.
     Stop(Stop),
@@ -81,27 +83,25 @@ pub enum Verdict {
 pub enum Stop {
     /// A majority was restored from one other state.
     OtherOrigin,
-    /// A majority knows this member with another directory, or has other directories than it knows.
+    /// A majority remembers another directory ID for this member, or presents other IDs than this member remembers.
     OtherDirectory,
     /// The cluster has committed the addition of members that this member does not know.
     Outdated,
-    /// A majority of another cluster runs on the same machines, and has the better claim to them.
+    /// A majority of another cluster runs on the same machines, and that cluster has the higher rank (see `split_brain`).
     OtherCluster,
     /// A standby has replaced this cluster, which must be fenced.
     Replaced,
 }
 
-/// Judges evidence. The first matching row wins.
+/// Decides what follows from a piece of evidence. The first matching row wins.
 ///
-/// One peer's word only refuses that peer, or a restore that has not become a cluster yet. A member stops only on evidence about
-/// itself that a majority confirms: by its refusals, by having committed a member's addition, or by running without it. A failover
-/// is the operator's own word.
+/// Evidence from a single peer can only refuse that peer, or a restore that has not become a cluster yet. A member stops only on evidence about itself that a majority confirms: by its refusals, by having committed a member's addition, or by running without it. A failover needs no majority, because the operator has declared it.
 #[rustfmt::skip]
-pub fn decide(own: &Identity, view: View<'_>, evidence: Evidence<'_>) -> Verdict {
-    use Evidence::{Failover, Machine, Probe, Refusals, Request, Response, Stranger};
-    use Verdict::{Admit, Refuse, Wait};
+pub fn decide(own: &Identity, view: View<'_>, evidence: Evidence<'_>) -> IdentityDecision {
+    use Evidence::{Failover, Machine, Probe, Refusals, Request, Response, UnknownPeer};
+    use IdentityDecision::{Admit, Refuse, Wait};
     let is_new = own.is_newly_restored(view);
-    let own = Judge { own, view };
+    let own = Conditions { own, view };
     match evidence {
         Request(Greeting { from, origin, .. }) | Response { from, origin }
             if !own.shares_origin(from, origin)                       => Refuse(Refusal::OtherOrigin),
@@ -111,38 +111,39 @@ pub fn decide(own: &Identity, view: View<'_>, evidence: Evidence<'_>) -> Verdict
         Request(peer) if peer.is_clone && !planted::is("clone-heard") => Refuse(Refusal::Clone),
         Probe { from, theirs, has_same_hash }
             if !own.was_restored_with(from, theirs, has_same_hash)    => Refuse(Refusal::OtherOrigin),
-        Refusals if own.is_outvoted_by_directories()                  => Verdict::Stop(Stop::OtherDirectory),
-        Refusals if own.is_outvoted_by_one_origin()                   => Verdict::Stop(Stop::OtherOrigin),
-        Stranger { theirs, has_met, responding }
-            if own.is_older_than(theirs, has_met, responding)         => Verdict::Stop(Stop::Outdated),
+        Refusals if own.is_refused_for_directories()                  => IdentityDecision::Stop(Stop::OtherDirectory),
+        Refusals if own.is_refused_for_one_origin()                   => IdentityDecision::Stop(Stop::OtherOrigin),
+        UnknownPeer { theirs, has_met, responding }
+            if own.is_older_than(theirs, has_met, responding)         => IdentityDecision::Stop(Stop::Outdated),
         Machine(other) if !other.is_related(view, is_new)             => Admit,
         Machine(_) if is_new && planted::is("every-restore-serves")   => Admit,
-        Machine(other) if is_new && other.serves()                    => Verdict::RefuseRestore,
-        Machine(other) if !other.is_rival(view)                       => Admit,
+        Machine(other) if is_new && other.serves()                    => IdentityDecision::RefuseRestore,
+        Machine(other) if !other.is_competing(view)                       => Admit,
         Machine(other) if other.is_recovering()                       => Wait,
-        Machine(other) if other.outranks(view)                        => Verdict::Stop(Stop::OtherCluster),
-        Machine(other) if other.overlooks_this_member(view)           => Verdict::Exit,
+        Machine(other) if other.outranks(view)                        => IdentityDecision::Stop(Stop::OtherCluster),
+        Machine(other) if other.overlooks_this_member(view)           => IdentityDecision::Exit,
         Machine(_)                                                    => Wait,
         Failover { failover, is_current }
             if !own.is_replaced_by(failover, is_current)              => Admit,
         Failover { is_current: false, .. }                            => Wait,
-        Failover { .. }                                               => Verdict::Stop(Stop::Replaced),
+        Failover { .. }                                               => IdentityDecision::Stop(Stop::Replaced),
         _                                                             => Admit,
     }
 }
 
-/// The conditions of the rows.
-struct Judge<'a> {
+/// Evaluates the conditions in the rows of [`decide`].
+struct Conditions<'a> {
     own: &'a Identity,
     view: View<'a>,
 }
 
-impl Judge<'_> {
+impl Conditions<'_> {
+    /// Whether the peer `from`, which presents the origin `theirs`, began with the same state as this member.
     fn shares_origin(&self, from: u64, theirs: Option<&str>) -> bool {
-        let Judge { own, view } = self;
+        let Conditions { own, view } = self;
         match (own.origin_name(), theirs) {
             (Some(ours), Some(theirs)) => ours == theirs || planted::is("origins-not-compared"),
-            // The IDs of added members are new. A member that has just joined knows no members yet.
+            // A member that was added after the restore has a new ID, and so is not among the unconfirmed. If this member has just joined, it knows no members yet.
             (Some(_), None) if own.origin.state.is_some() && !planted::is("unconfirmed-admitted") => {
                 let is_known =
                     view.cluster.members.is_empty() || view.knows(from) || own.listed.contains_key(&from);
@@ -156,7 +157,9 @@ impl Judge<'_> {
         peer.to.is_some_and(|to| to != self.view.id)
     }
 
+    /// Whether the peer's directory, or this member's, was emptied since the two last connected.
     fn sees_changed_directory(&self, peer: Greeting<'_>) -> bool {
+    // An odd ID belongs to a directory that was created empty. A conversion or a forced start draws an even one.
         let has_changed = |remembered: u64, now: u64| {
             remembered != 0 && remembered != now && now % 2 == 1 && !planted::is("emptied-disk-admitted")
         };
@@ -166,18 +169,17 @@ impl Judge<'_> {
             || may_mean_us && has_changed(peer.directories.receiver, ids.own)
     }
 
-    /// A member that was not restored has the same hash at the restored revision. But in its log this member has started, and it
-    /// has not started in the restored log.
+    /// Whether a probed peer was restored from the same state as this member. The hash alone does not show that, since a peer that was not restored has the same hash at the restored revision. But that peer's log shows this member as started, and the restored log does not show the peer as started.
     fn was_restored_with(&self, from: u64, theirs: Probed<'_>, has_same_hash: bool) -> bool {
-        let Judge { own, view } = self;
-        if theirs.known.cluster_id != view.cluster_id {
+        let Conditions { own, view } = self;
+        if theirs.cluster_info.cluster_id != view.cluster_id {
             return false;
         }
         if theirs.origin.state.is_some() || !own.origin.unconfirmed.contains(&from) {
             return theirs.origin.state.is_none() || theirs.origin.state == own.origin.state;
         }
         let never_saw_us =
-            theirs.known.members.iter().any(|us| us.id == view.id && us.client_urls.is_empty());
+            theirs.cluster_info.members.iter().any(|us| us.id == view.id && us.client_urls.is_empty());
         let has_started_here = own.listed.get(&from) == Some(&true)
             || view.cluster.members.get(&from).is_some_and(|other| !other.client_urls.is_empty());
         has_same_hash
@@ -186,7 +188,8 @@ impl Judge<'_> {
                 || planted::is("hash-confirms"))
     }
 
-    fn is_outvoted(&self, counts: impl Fn(&Objection) -> bool) -> bool {
+    /// Whether this member has no leader, and a majority of the voters has recent objections for which `counts` is true.
+    fn is_refused_by_majority(&self, counts: impl Fn(&Objection) -> bool) -> bool {
         let voters = self.view.cluster.voters();
         let objections = self.own.recent_objections(self.view);
         let against = objections.filter(|(id, objection)| voters.contains(id) && counts(objection)).count();
@@ -194,24 +197,23 @@ impl Judge<'_> {
         !self.view.has_leader && against >= needed
     }
 
-    fn is_outvoted_by_directories(&self) -> bool {
-        self.is_outvoted(|objection| objection.refusal == Refusal::OtherDirectory)
+    fn is_refused_for_directories(&self) -> bool {
+        self.is_refused_by_majority(|objection| objection.refusal == Refusal::OtherDirectory)
     }
 
     /// Members that were never restored do not count against a restored one: their own restore may follow.
-    fn is_outvoted_by_one_origin(&self) -> bool {
+    fn is_refused_for_one_origin(&self) -> bool {
         self.own.other_origins().into_iter().any(|origin| {
-            self.is_outvoted(|one| {
+            self.is_refused_by_majority(|one| {
                 one.refusal == Refusal::OtherOrigin && one.origin.as_deref() == Some(origin)
             })
         })
     }
 
-    /// The strangers may be left from an earlier cluster with the same IDs. So one of them must have met this very directory, or
-    /// they must be a quorum of their cluster and outnumber the voters of this one.
-    fn is_older_than(&self, theirs: &Known, has_met: bool, responding: &[u64]) -> bool {
+    /// Whether the cluster of the unknown peers has continued without this member. Those peers may be left from an earlier cluster with the same IDs. So one of them must remember this data directory, or they must be a quorum of their cluster and outnumber this member's voters.
+    fn is_older_than(&self, theirs: &ClusterInfo, has_met: bool, responding: &[u64]) -> bool {
         let ours = self.view.cluster;
-        // Their list is the older one: `--force-new-cluster` has left them behind.
+        // The peers' list is the older one: `--force-new-cluster` has removed one of its members.
         if theirs.members.iter().any(|other| ours.removed.contains(&other.id))
             || planted::is("old-image-serves")
         {

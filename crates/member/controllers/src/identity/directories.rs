@@ -6,17 +6,15 @@ use std::time::Duration;
 
 use datadir::{DataDir, MemberState};
 
-use super::duty::{judge, origin, update, with};
-use super::{DirectoryIds, Evidence, IdentityHost, Stop, Verdict};
+use super::controller::{evaluate, origin, update, with};
+use super::{DirectoryIds, Evidence, IdentityHost, Stop, IdentityDecision};
 
-/// How often a member checks whether a peer that it has met has begun to take part.
+/// How often a member checks whether a peer that has presented a directory ID has started, so that the ID can be stored.
 const INTERVAL: Duration = Duration::from_millis(50);
 
-/// The IDs in `state`. If it has none, stores new ones, with an ID from `number`. `is_new` is true if no leader has written
-/// to the member's log, or if the directory has had that number since its creation.
+/// Returns the directory IDs in `state`. If there are none, stores an ID that is derived from the random `number`. `is_new` is true if no leader has written to the member's log, or if the directory has had that number since its creation. Such a directory gets an odd ID, and any other an even one: only an odd ID shows peers that the directory was emptied.
 ///
-/// `--force-new-cluster` gives the directory another ID. Members that it has left behind, known or not, then have not met this
-/// directory, and cannot show it to be outdated.
+/// `--force-new-cluster` gives the directory another ID. The members that it has left behind then do not remember this directory, and so cannot prove it to be outdated.
 pub fn open_directory_ids(
     dir: &DataDir,
     state: &MemberState,
@@ -30,15 +28,15 @@ pub fn open_directory_ids(
     };
     let own = if is_new { number | 1 } else { (number | 2) & !1 };
     let ids = DirectoryIds { own, peers };
-    // A member must start on a full disk. It presents no ID then.
+    // A member must be able to start on a full disk. If the write fails, it presents no ID.
     dir.update(|state| state.identity.directory_ids = Some(ids.clone())).map(|()| ids).unwrap_or_default()
 }
 
-/// Remembers the directories of the peers. Ends with the reason once a majority of the voters refuses this member.
+/// Stores the directory IDs of the peers. Returns the reason to stop once a majority of the voters refuses this member.
 pub(super) async fn monitor(host: &impl IdentityHost) -> String {
     loop {
-        match judge(host, Evidence::Refusals) {
-            Verdict::Stop(Stop::OtherDirectory) => {
+        match evaluate(host, Evidence::Refusals) {
+            IdentityDecision::Stop(Stop::OtherDirectory) => {
                 return format!(
                     "a majority of the voting members has a different cluster history from this data \
                      directory: member {:x} was started with an emptied directory, or this disk is from an \
@@ -48,9 +46,9 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> String {
                     host.id()
                 );
             }
-            // Unless it is repaired it waits for the operator's restore, refused by all.
-            Verdict::Stop(Stop::OtherOrigin) if host.settings().auto_repair => {
-                // The backup has the data of a member that was restored and has not written since.
+            // Without `--auto-repair`, the member keeps running, refused by all, until the operator restores it.
+            IdentityDecision::Stop(Stop::OtherOrigin) if host.settings().auto_repair => {
+                // A member that was restored and has not written since has nothing to lose, since the backup has its data.
                 let origin = origin(host);
                 if origin.state.is_none() || host.store().current_revision() > origin.revision {
                     crate::repair::keep_only_copy(host);
@@ -71,7 +69,7 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> String {
     }
 }
 
-/// Stores that a peer runs etcd. After a restart, that peer may be silent when a doubtful learner is applied.
+/// Stores that a peer runs etcd. After a restart, that peer may be unreachable when this member must decide whether etcd has added a learner.
 async fn remember_etcd(host: &impl IdentityHost) {
     let shared = host.shared_identity();
     if shared.met_etcd.load(Ordering::Relaxed) || host.oldest_etcd().is_none() {
@@ -83,9 +81,9 @@ async fn remember_etcd(host: &impl IdentityHost) {
     }
 }
 
-/// Stores the IDs of the peers that take part in the cluster. Returns true if others may do so later.
+/// Stores the directory IDs of the peers that have started. Returns true if other presented IDs are still waiting for that.
 async fn remember(host: &impl IdentityHost) -> bool {
-    // The peers' thread takes the lock of the identity, so it is asked before.
+    // The peer thread takes the identity lock, so the connections are queried before this task holds that lock.
     let presented: Vec<u64> = host.shared_identity().lock().presented.keys().copied().collect();
     let connection = |id| (id, host.dials(id).then(|| host.connected_for(id).is_some()));
     let connections: BTreeMap<u64, Option<bool>> = presented.into_iter().map(connection).collect();
@@ -93,7 +91,7 @@ async fn remember(host: &impl IdentityHost) -> bool {
         let has_changed = identity.remember(view, |id| connections.get(&id).copied().unwrap_or(Some(false)));
         (has_changed.then(|| identity.directories().clone()), identity.has_new_peers())
     });
-    // Without an ID of its own the file would keep the next start from making one.
+    // If this member has no ID of its own, the file is not written, since it would keep the next start from creating an ID.
     if let Some(ids) = changed.filter(|ids| ids.own != 0)
         && let Err(error) = update(host, |state| state.identity.directory_ids = Some(ids)).await
     {

@@ -1,31 +1,31 @@
 //! Keeps the machines of one cluster from running as several.
 //!
 //! A machine that has run alone, or was restored without member flags, is a cluster of one, and has no peer that could refuse it.
-//! So members ask at the addresses of their flags, and [`super::decide`] judges the responses.
+//! So members probe the addresses in their flags, and [`super::decide`] evaluates the responses.
 
 use std::time::Duration;
 
 use clock::Backoff;
 use futures_util::future::join_all;
 
-use super::duty::{Conflict, judge, origin};
-use super::{Evidence, IdentityHost, Standing, Verdict, outdated};
+use super::controller::{Conflict, evaluate, origin};
+use super::{Evidence, IdentityHost, ProcessStatus, IdentityDecision, outdated};
 use crate::Signing;
-use crate::calls::members::{Description, ask};
-use crate::joining::Known;
+use crate::calls::members::{Description, query};
+use crate::joining::ClusterInfo;
 use crate::waits::{self, Work};
 
 /// The interval at which a member checks whether it has applied its log. It does not grow, since each start waits for it.
 const RETRY: Duration = Duration::from_millis(10);
 
-/// The addresses of `--join`. Without that flag, those of `--initial-cluster` if the member has begun without the others.
+/// The addresses to probe: those of `--join`, or else those of `--initial-cluster` if the member has begun without the others.
 fn addresses(host: &impl IdentityHost) -> Vec<String> {
     let settings = host.settings();
     let cluster = host.cluster();
     // A cluster that has shrunk, or was forced, may keep its old flags.
     let began_alone = cluster.members.keys().eq([&host.id()]) && cluster.removed.is_empty();
     if cluster.lineage.successor().is_some() {
-        // It has handed over, perhaps to one of these machines.
+        // A promoted replica has replaced this cluster, and may rightly run on one of these machines.
         Vec::new()
     } else if settings.join.is_empty() && settings.initial_cluster.len() > 1 && began_alone {
         settings.initial_cluster.values().flatten().cloned().collect()
@@ -38,22 +38,22 @@ fn addresses(host: &impl IdentityHost) -> Vec<String> {
 pub(crate) fn describe(host: &impl IdentityHost) -> Description {
     let shared = host.shared_identity();
     let members = host.cluster().members.values().cloned().collect();
-    let standing = Standing {
+    let status = ProcessStatus {
         id: host.id(),
         revision: host.store().current_revision(),
         is_recovered: shared.recovered.is_set(),
         serves_for: shared.serves_since.get().map(|since| host.now().saturating_sub(*since)),
     };
     Description {
-        known: Known { cluster_id: host.engine().cluster_id(), members },
+        cluster_info: ClusterInfo { cluster_id: host.engine().cluster_id(), members },
         origin: origin(host),
         process: Some(crate::repair::condition(host).process),
         machines: Some(addresses(host)),
-        standing: Some(standing),
+        status: Some(status),
     }
 }
 
-/// Waits until the only voter has applied its log. After a kill, nothing else may show that it has served, or has grown.
+/// Waits until the only voter has applied its log. After a crash, only the log may show that the member has served, or that its cluster has grown.
 pub(super) async fn wait_until_recovered(host: &impl IdentityHost) {
     let attempt = || async {
         if addresses(host).is_empty() || host.cluster().voters().len() > 1 {
@@ -67,7 +67,7 @@ pub(super) async fn wait_until_recovered(host: &impl IdentityHost) {
     waits::retry(host, Work::Start, Backoff::new(RETRY, RETRY), attempt).await;
 }
 
-/// Asks the other machines once, unless there are as many connected members.
+/// Probes the other machines once, and returns the conflict with another cluster, if any. A serving member skips the probes if it has a leader, and at least as many members run as there are addresses.
 pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<Conflict> {
     let addresses = addresses(host);
     let is_open = host.phases().identified.is_set();
@@ -77,7 +77,7 @@ pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<C
     if is_complete && host.raft().leader() != 0 && is_open {
         return None;
     }
-    let responses = join_all(addresses.iter().map(|url| ask(host, url, Signing::Unsigned, limit))).await;
+    let responses = join_all(addresses.iter().map(|url| query(host, url, Signing::Unsigned, limit))).await;
     let own = &describe(host);
     let mut own_addresses = host.settings().peer_urls.clone();
     let mut urls = Vec::new();
@@ -107,27 +107,27 @@ pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<C
             is_open,
         };
         let reason = || advice(host, url, own, theirs);
-        match judge(host, Evidence::Machine(machine)) {
-            Verdict::Admit | Verdict::Refuse(_) => {}
-            Verdict::Wait => {
+        match evaluate(host, Evidence::Machine(machine)) {
+            IdentityDecision::Admit | IdentityDecision::Refuse(_) => {}
+            IdentityDecision::Wait => {
                 let reason = format!(
                     "{url} runs another cluster, which will stop by itself once it can reach a majority of \
                      this cluster's members"
                 );
                 conflict = Some(Conflict::Undecided(reason));
             }
-            Verdict::Exit => {
+            IdentityDecision::Exit => {
                 let reason = format!(
                     "{url} serves another cluster, and this member's cluster has no quorum. Start all \
                      members of this member's cluster"
                 );
                 return Some(Conflict::Lost(reason));
             }
-            // The operator may have yet to stop the old cluster.
-            Verdict::RefuseRestore if theirs.origin.state != own.origin.state && has_join => {
+            // The directory is not marked as outdated, since the operator may still have to stop the old cluster.
+            IdentityDecision::RefuseRestore if theirs.origin.state != own.origin.state && has_join => {
                 return Some(Conflict::Lost(reason()));
             }
-            Verdict::RefuseRestore | Verdict::Stop(_) => {
+            IdentityDecision::RefuseRestore | IdentityDecision::Stop(_) => {
                 return Some(Conflict::Lost(outdated::refuse_starts(host, &reason())));
             }
         }
@@ -135,10 +135,10 @@ pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<C
     conflict
 }
 
-/// What the operator has to do about a member that gives way.
+/// The advice to the operator of a member that stops because of another cluster.
 fn advice(host: &impl IdentityHost, url: &str, own: &Description, theirs: &Description) -> String {
     let dir = host.shared_identity().dir.root().display();
-    let is_new = own.origin.state.is_some() && !own.known.has_served();
+    let is_new = own.origin.state.is_some() && !own.cluster_info.has_served();
     match (&own.origin.state, &theirs.origin.state) {
         (None, _) | (_, None) if host.settings().join.is_empty() => {
             advice_after_running_alone(host, url, theirs)
@@ -162,17 +162,17 @@ fn advice(host: &impl IdentityHost, url: &str, own: &Description, theirs: &Descr
             "this member was restored, but {url} still runs cluster {:x}. To use the restored data, stop \
              all other machines in --join and move their data directories away. To keep that cluster, move \
              this machine's data directory away",
-            theirs.known.cluster_id
+            theirs.cluster_info.cluster_id
         ),
     }
 }
 
-/// Only the operator knows which side has the data that matter.
+/// The advice for a machine that has run as a separate cluster. It shows both revisions, since only the operator knows which data matters.
 fn advice_after_running_alone(host: &impl IdentityHost, url: &str, theirs: &Description) -> String {
     let dir = host.shared_identity().dir.root().display();
     let revision = host.store().current_revision();
     let other = theirs
-        .standing
+        .status
         .as_ref()
         .map(|other| format!(", and the other cluster has revision {}", other.revision));
     let (flag, then) = match host.settings().join.is_empty() {

@@ -1,25 +1,25 @@
-//! In a restored cluster, finds out which peers have its log, and keeps that on disk.
+//! In a restored cluster, finds out which peers were restored from the same state, and stores the result. Until then such a peer is *unconfirmed*, and is refused if it presents no origin, as etcd does.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::duty::{judge, origin, update, with};
-use super::{Evidence, IdentityHost, Probed, Verdict};
+use super::controller::{evaluate, origin, update, with};
+use super::{Evidence, IdentityHost, Probed, IdentityDecision};
 use crate::Signing;
 use crate::calls::hashes::{self, HashError};
-use crate::calls::members::{PROBE_TIMEOUT, ask};
+use crate::calls::members::{PROBE_TIMEOUT, query};
 use crate::corruption::hash_at;
 
-/// How often a restored member asks its peers while it may be refusing one by mistake.
+/// How often a restored member probes its peers while it may be refusing one of them by mistake.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often it checks otherwise whether that has changed.
+/// How often the member otherwise checks whether probes have become necessary.
 const IDLE: Duration = Duration::from_secs(1);
 
 pub(super) async fn monitor(host: &impl IdentityHost) -> Infallible {
-    // The peers' thread may have confirmed members since the file was read.
+    // The peer thread may have confirmed members since the file was read.
     let mut stored = host.shared_identity().at_start.identity.origin.clone();
     if stored.state.is_none() {
         return std::future::pending().await;
@@ -28,30 +28,30 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> Infallible {
         let cluster = host.cluster();
         let others = cluster.members.values().filter(|other| other.id != host.id());
         let unconfirmed = origin(host).unconfirmed;
-        let is_in_doubt =
+        let needs_probes =
             host.raft().leader() == 0 || others.clone().any(|other| unconfirmed.contains(&other.id));
-        if is_in_doubt {
+        if needs_probes {
             let urls = others.flat_map(|other| other.peer_urls.iter().map(|url| (other.id, url)));
             join_all(urls.map(|(id, url)| examine(host, id, url))).await;
         }
         let origin = origin(host);
         let new = origin.clone();
-        // After a failure the next round tries again.
+        // After a failure, the next round retries.
         if origin != stored && update(host, |state| state.identity.origin = new).await.is_ok() {
             stored = origin;
         }
-        crate::sleep_until_aligned_tick(host, if is_in_doubt { INTERVAL } else { IDLE }).await;
+        crate::sleep_until_aligned_tick(host, if needs_probes { INTERVAL } else { IDLE }).await;
     }
 }
 
-/// Asks one peer, and records what its answer proves.
+/// Probes one peer, and records what its response proves.
 async fn examine(host: &impl IdentityHost, id: u64, url: &str) {
-    let Some(response) = ask(host, url, Signing::Unsigned, PROBE_TIMEOUT).await else { return };
-    let theirs = Probed { known: &response.known, origin: &response.origin };
-    // A hash reads all data, so it is requested only if it is all that is missing.
+    let Some(response) = query(host, url, Signing::Unsigned, PROBE_TIMEOUT).await else { return };
+    let theirs = Probed { cluster_info: &response.cluster_info, origin: &response.origin };
+    // A hash reads all data, so it is requested only if an equal hash would confirm the peer.
     let learn = |has_same_hash| with(host, |own, view| own.learn(view, id, theirs, has_same_hash));
     if !learn(false)
-        && judge(host, Evidence::Probe { from: id, theirs, has_same_hash: true }) == Verdict::Admit
+        && evaluate(host, Evidence::Probe { from: id, theirs, has_same_hash: true }) == IdentityDecision::Admit
         && has_restored_data(host, id, url).await
     {
         learn(true);

@@ -1,8 +1,6 @@
 //! Stops a member that serves from an outdated member list, such as an image from the time when it was the only voter.
 //!
-//! Such a member elects itself, and Raft refuses the real leader as a stranger. But a member starts only after its addition is
-//! committed. So if a peer has sent a request, and a later linearizable read shows that it was never added, there are two
-//! clusters. That holds whatever their terms are, and also while the other one has no leader.
+//! Such a member elects itself, and Raft ignores the real leader as an unknown peer. But a member starts only after its addition is committed. So if a peer has sent a request, and a later linearizable read shows that the peer was never added, there are two clusters. That holds whatever their terms are, and also while the other cluster has no leader.
 //!
 //! The peer may itself be left from an earlier cluster with the same IDs, so [`super::decide`] judges its member list. An
 //! outdated member never follows the others: it counts as damaged, and the file `member/outdated` keeps it from starting again.
@@ -17,17 +15,17 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::duty::judge;
-use super::{Evidence, IdentityHost, RECENT, Verdict};
+use super::controller::evaluate;
+use super::{Evidence, IdentityHost, RECENT, IdentityDecision};
 use crate::Signing;
 use crate::calls::members::{self, PROBE_TIMEOUT};
-use crate::joining::Known;
+use crate::joining::ClusterInfo;
 
 /// The most unknown peers that are kept, and the most URLs of each: any request can add one.
 const MAX_PEERS: usize = 16;
 const MAX_URLS: usize = 4;
 
-/// The pause between two checks.
+/// The first and the longest pause between two checks.
 const INTERVAL: Duration = Duration::from_millis(50);
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -41,7 +39,7 @@ pub(super) struct UnknownPeers {
 #[derive(Clone)]
 struct Unknown {
     urls: Vec<String>,
-    /// It remembers this member's data directory.
+    /// Whether the peer remembers the ID of this member's data directory.
     has_met: bool,
     at: Duration,
 }
@@ -58,8 +56,7 @@ impl UnknownPeers {
     }
 }
 
-/// Marks the directory as outdated for a reason that no repair can help. A supervisor would otherwise start this member as soon
-/// as the other cluster restarts. Returns the reason with the way to undo it.
+/// Marks the directory as outdated for a reason that no repair can remove. Without the mark, a supervisor could restart this member successfully while the other cluster restarts. Returns the reason, with the instructions for removing the mark.
 pub(super) fn refuse_starts(host: &impl IdentityHost, reason: &str) -> String {
     let reason = format!(
         "{reason}. To keep this machine's data instead, stop the other cluster for good and delete {}",
@@ -79,23 +76,22 @@ fn mark(host: &impl IdentityHost, outdated: Outdated) -> String {
     marked.permits(Action::Start).expect_err("an outdated member does not start").explain(dir).to_string()
 }
 
-/// Ends with the reason once this member is known to be outdated.
+/// Returns the reason to stop once this member is known to be outdated.
 pub(super) async fn monitor(host: &impl IdentityHost) -> String {
     let mut backoff = Backoff::new(INTERVAL, MAX_INTERVAL);
-    let known = loop {
+    let cluster_info = loop {
         host.shared_identity().unknown_peers.news.notified().await;
-        if let Some(known) = find_newer_cluster(host).await {
-            break known;
+        if let Some(cluster_info) = find_newer_cluster(host).await {
+            break cluster_info;
         }
         host.sleep(backoff.next_delay()).await;
     };
     let reason = mark(host, Outdated::OldImage);
-    crate::repair::record_newer_members(host, &known);
+    crate::repair::record_newer_members(host, &cluster_info);
     reason
 }
 
-/// Waits before a restarted member serves. The only voter needs no peer to do so, and gives unknown ones the time to connect.
-/// Never ends if the member is outdated.
+/// Delays a restarted member before it serves. The only voter needs no peer to serve, so it gives unknown peers the time to connect. Never returns if the member is outdated.
 pub(super) async fn wait_for_unknown_peers(host: &impl IdentityHost) {
     let has_served = host.cluster().members.get(&host.id()).is_some_and(|own| !own.client_urls.is_empty());
     if host.raft().is_alone() && has_served && !host.settings().lone_start_delay.is_zero() {
@@ -107,7 +103,7 @@ pub(super) async fn wait_for_unknown_peers(host: &impl IdentityHost) {
 }
 
 /// The member list of the cluster that has gone on without this member, if there is one.
-async fn find_newer_cluster(host: &impl IdentityHost) -> Option<Known> {
+async fn find_newer_cluster(host: &impl IdentityHost) -> Option<ClusterInfo> {
     let mut peers = host.shared_identity().unknown_peers.peers.lock().clone();
     let is_unknown =
         |id: &u64, cluster: &Cluster| !cluster.members.contains_key(id) && !cluster.removed.contains(id);
@@ -118,27 +114,27 @@ async fn find_newer_cluster(host: &impl IdentityHost) -> Option<Known> {
     host.linearize().await.ok()?;
     let cluster = host.cluster();
     peers.retain(|id, _| is_unknown(id, &cluster));
-    let ask = async |id: u64, url: &String| {
-        let known = members::ask(host, url, Signing::Unsigned, PROBE_TIMEOUT).await?.known;
+    let query = async |id: u64, url: &String| {
+        let cluster_info = members::query(host, url, Signing::Unsigned, PROBE_TIMEOUT).await?.cluster_info;
         // A repair may have given this member's address to a successor.
         let is_here = |other: &apply::Member| {
             other.id == host.id() || other.peer_urls.iter().any(|url| host.settings().peer_urls.contains(url))
         };
         let lists_both =
-            known.members.iter().any(|other| other.id == id) && known.members.iter().any(is_here);
-        (known.cluster_id == host.engine().cluster_id() && lists_both).then_some((id, known))
+            cluster_info.members.iter().any(|other| other.id == id) && cluster_info.members.iter().any(is_here);
+        (cluster_info.cluster_id == host.engine().cluster_id() && lists_both).then_some((id, cluster_info))
     };
-    let mut questions = Vec::new();
+    let mut requests = Vec::new();
     for (id, peer) in &peers {
         for url in &peer.urls {
-            questions.push(ask(*id, url));
+            requests.push(query(*id, url));
         }
     }
-    let answers: BTreeMap<u64, Known> = join_all(questions).await.into_iter().flatten().collect();
-    let responding: Vec<u64> = answers.keys().copied().collect();
-    let is_newer = |(id, theirs): &(u64, Known)| {
-        let evidence = Evidence::Stranger { theirs, has_met: peers[id].has_met, responding: &responding };
-        judge(host, evidence) != Verdict::Admit
+    let responses: BTreeMap<u64, ClusterInfo> = join_all(requests).await.into_iter().flatten().collect();
+    let responding: Vec<u64> = responses.keys().copied().collect();
+    let is_newer = |(id, theirs): &(u64, ClusterInfo)| {
+        let evidence = Evidence::UnknownPeer { theirs, has_met: peers[id].has_met, responding: &responding };
+        evaluate(host, evidence) != IdentityDecision::Admit
     };
-    answers.into_iter().find(is_newer).map(|(_, known)| known)
+    responses.into_iter().find(is_newer).map(|(_, cluster_info)| cluster_info)
 }

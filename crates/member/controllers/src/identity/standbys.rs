@@ -1,8 +1,6 @@
 //! Fences a cluster whose standby has replaced it in a failover.
 //!
-//! Each member keeps in the file `standbys` where its replicas are, and asks those that have stopped reporting. A promoted one
-//! presents what its operator meant ([`backup::Failover`]). The fence is that of a planned promotion ([`apply::Lineage`]), so
-//! `cairn replica promote --revert` lifts it, and the lineage keeps it from being raised twice for one failover.
+//! Each member stores the URLs of its replicas in the file `standbys`, and probes the replicas that have stopped reporting. A promoted replica presents the failover that its operator has declared ([`backup::Failover`]). The fence is the same as in a planned promotion ([`apply::Lineage`]), so `cairn replica promote --revert` lifts it, and the lineage keeps it from being raised twice for one failover.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,17 +10,17 @@ use backup::Failover;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
-use super::duty::{Conflict, judge, update};
-use super::{Evidence, IdentityHost, Verdict, outdated};
+use super::controller::{Conflict, evaluate, update};
+use super::{Evidence, IdentityHost, IdentityDecision, outdated};
 use crate::calls::keep_history;
-use crate::calls::members::{Description, ask};
-use crate::capabilities::{self, Obstacle};
+use crate::calls::members::{Description, query};
+use crate::capabilities::{self, CapabilityError};
 use crate::{Latch, Signing};
 
 /// A standby is silent once its report is a second late.
 const SILENT: Duration = crate::calls::standbys::INTERVAL.saturating_add(Duration::from_secs(1));
 
-/// A standby that has been silent for a week while this process has served is gone.
+/// A standby is forgotten after it has been silent for a week while this process has served.
 const FORGET: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 const MAX_STANDBYS: usize = 256;
@@ -32,27 +30,27 @@ const MAX_STANDBYS: usize = 256;
 struct Standbys {
     /// By peer URL: when the replica last reported that it follows this cluster, in milliseconds since 1970.
     reported: BTreeMap<String, u64>,
-    /// The reports by the clock of this process, as far as it has received them itself.
-    heard: BTreeMap<String, Duration>,
+    /// By peer URL: when this process received the last report, on its monotonic clock.
+    received: BTreeMap<String, Duration>,
 }
 
 impl Standbys {
     fn note(&mut self, url: String, unix_millis: u64, now: Duration) {
         self.reported.insert(url.clone(), unix_millis);
-        self.heard.insert(url, now);
+        self.received.insert(url, now);
         if self.reported.len() > MAX_STANDBYS {
             let oldest = self.reported.values().copied().min();
             self.reported.retain(|_, at| Some(*at) != oldest);
-            self.heard.retain(|url, _| self.reported.contains_key(url));
+            self.received.retain(|url, _| self.reported.contains_key(url));
         }
     }
 
     /// Forgets the standbys that are gone, and returns those that may have been promoted.
     fn silent(&mut self, now: Duration, serves_since: Option<Duration>) -> Vec<String> {
         let age = |at: Option<Duration>| at.map(|at| now.saturating_sub(at));
-        self.reported.retain(|url, _| age(self.heard.get(url).copied().or(serves_since)) < Some(FORGET));
-        self.heard.retain(|url, _| self.reported.contains_key(url));
-        let is_silent = |url: &&String| age(self.heard.get(*url).copied()).is_none_or(|age| age > SILENT);
+        self.reported.retain(|url, _| age(self.received.get(url).copied().or(serves_since)) < Some(FORGET));
+        self.received.retain(|url, _| self.reported.contains_key(url));
+        let is_silent = |url: &&String| age(self.received.get(*url).copied()).is_none_or(|age| age > SILENT);
         self.reported.keys().filter(is_silent).cloned().collect()
     }
 }
@@ -82,7 +80,7 @@ impl SharedStandbys {
         self.any.wait().await;
     }
 
-    /// After a failure, the next call tries again.
+    /// Writes the file if the set of URLs has changed. After a failure, the next call retries.
     async fn store_changes(&self, host: &impl IdentityHost) {
         let mut stored = self.stored.lock().await;
         let changed = {
@@ -97,7 +95,7 @@ impl SharedStandbys {
     }
 }
 
-/// Notes that a replica at these peer URLs follows this cluster.
+/// Records that a replica at these peer URLs follows this cluster.
 pub async fn note_standby(host: &impl IdentityHost, urls: Vec<String>) {
     let standbys = &host.shared_identity().standbys;
     urls.into_iter().for_each(|url| standbys.state.lock().note(url, host.unix_millis(), host.now()));
@@ -105,17 +103,17 @@ pub async fn note_standby(host: &impl IdentityHost, urls: Vec<String>) {
     standbys.store_changes(host).await;
 }
 
-/// Asks the standbys that may have been promoted, and fences the cluster if one has replaced it.
+/// Probes the standbys that may have been promoted, and fences the cluster if one of them has replaced it.
 pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<Conflict> {
     let shared = host.shared_identity();
     let silent = shared.standbys.state.lock().silent(host.now(), shared.serves_since.get().copied());
-    let responses = join_all(silent.iter().map(|url| ask(host, url, Signing::Signed, limit))).await;
+    let responses = join_all(silent.iter().map(|url| query(host, url, Signing::Signed, limit))).await;
     let mut conflict = None;
     for (url, response) in silent.iter().zip(responses) {
         if let Some(theirs) = response
             && let Some(failover) = theirs.origin.failover
         {
-            conflict = give_way(host, url, &theirs, failover).await.or(conflict);
+            conflict = raise_fence(host, url, &theirs, failover).await.or(conflict);
         }
     }
     if conflict.is_none() {
@@ -126,18 +124,18 @@ pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<C
     conflict
 }
 
-/// Raises the fence that `failover` calls for. Returns a conflict for as long as that is missing.
-async fn give_way(
+/// Raises the fence that `failover` requires. Returns a conflict for as long as the fence is missing.
+async fn raise_fence(
     host: &impl IdentityHost,
     url: &str,
     theirs: &Description,
     failover: Failover,
 ) -> Option<Conflict> {
-    let verdict = |is_current| judge(host, Evidence::Failover { failover, is_current });
-    if verdict(false) == Verdict::Admit {
+    let decision = |is_current| evaluate(host, Evidence::Failover { failover, is_current });
+    if decision(false) == IdentityDecision::Admit {
         return None;
     }
-    // The fence needs a quorum, and writes must not get ahead of it when one returns.
+    // The fence needs a quorum. Clients are refused from now on, so that no write gets ahead of the fence when a quorum returns.
     *host.shared_identity().standbys.replaced_by.lock() = Some(url.to_owned());
     host.follow_failover();
     let replaced = format!("the standby at {url} has replaced this cluster in a failover");
@@ -148,19 +146,19 @@ async fn give_way(
         tty::shell::quoted(url)
     );
     let is_current = host.raft().leader() != 0 && host.linearize().await.is_ok();
-    // Read before the verdict, so that a revert after it voids the command.
+    // The fence number is read before the decision, so that a revert after the decision invalidates the proposal.
     let cluster = host.cluster();
-    if let Verdict::Stop(_) = verdict(is_current) {
-        // A member that does not respond must not keep two clusters writing.
+    if let IdentityDecision::Stop(_) = decision(is_current) {
+        // Only a member that is known to run etcd prevents the fence. A member that does not respond must not keep two clusters writing.
         let mut others = keep_history::request_all(host).await.into_iter();
-        if let Some(Err(Obstacle::TooOld(name))) = others.find(|it| matches!(it, Err(Obstacle::TooOld(_)))) {
+        if let Some(Err(CapabilityError::RunsEtcd(name))) = others.find(|it| matches!(it, Err(CapabilityError::RunsEtcd(_)))) {
             let reason = format!(
                 "{replaced}, and member {name} runs etcd, which cannot be fenced: stop that member. {advice}"
             );
             return Some(Conflict::Lost(outdated::refuse_starts(host, &reason)));
         }
-        let id = theirs.standing.as_ref().map_or(0, |standing| standing.id);
-        let promoted = theirs.known.members.iter().find(|member| member.id == id);
+        let id = theirs.status.as_ref().map_or(0, |status| status.id);
+        let promoted = theirs.cluster_info.members.iter().find(|member| member.id == id);
         let raise = ChangeFence {
             action: FenceAction::Raise.into(),
             number: cluster.lineage.fence_number,
@@ -170,11 +168,11 @@ async fn give_way(
             failover: failover.successor.unwrap_or_default(),
             ..ChangeFence::default()
         };
-        if host.commit(raise, None).await.is_ok() && verdict(false) == Verdict::Admit {
+        if host.commit(raise, None).await.is_ok() && decision(false) == IdentityDecision::Admit {
             tracing::error!(reason = format!("{replaced}. {advice}"), "fenced this cluster");
         }
     }
-    (verdict(false) != Verdict::Admit).then(|| {
+    (decision(false) != IdentityDecision::Admit).then(|| {
         Conflict::Undecided(format!(
             "{replaced}. {advice}. To use this cluster instead, start its other members, and run `cairn \
              replica promote --revert`"
@@ -189,10 +187,10 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn a_silent_standby_is_asked_until_this_process_has_served_for_a_week_without_it() {
+    fn a_silent_standby_is_probed_for_a_week() {
         let stored = r#"{"reported":{"a":100,"b":100},"had_leader_at":100,"outages":[{"from":1,"to":2}]}"#;
         let stored: datadir::Standbys = serde_json::from_str(stored).expect("the file of release 0.7.0");
-        let mut state = Standbys { reported: stored.reported, heard: BTreeMap::new() };
+        let mut state = Standbys { reported: stored.reported, received: BTreeMap::new() };
         let start = 5 * FORGET;
         assert_eq!(state.silent(start, None), ["a", "b"], "however long the member was down");
         state.note("a".to_owned(), 200, start + SECOND);
@@ -201,7 +199,7 @@ mod tests {
         assert_eq!(state.silent(start + FORGET - SECOND, Some(start)), ["a", "b"]);
         assert_eq!(state.silent(start + FORGET, Some(start)), ["a"]);
         assert!(state.silent(start + FORGET + SECOND, Some(start)).is_empty());
-        assert!(state.reported.is_empty() && state.heard.is_empty());
+        assert!(state.reported.is_empty() && state.received.is_empty());
     }
 
     #[test]
@@ -209,6 +207,6 @@ mod tests {
         let mut state = Standbys::default();
         (0..MAX_STANDBYS as u64 + 10).for_each(|at| state.note(at.to_string(), at, SECOND));
         assert_eq!((state.reported.len(), state.reported.values().min()), (MAX_STANDBYS, Some(&10)));
-        assert_eq!(state.heard.len(), MAX_STANDBYS);
+        assert_eq!(state.received.len(), MAX_STANDBYS);
     }
 }

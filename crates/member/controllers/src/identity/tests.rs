@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::calls::members::Description;
-use crate::joining::Known;
+use crate::joining::ClusterInfo;
 
 fn member(id: u64, has_started: bool) -> apply::Member {
     let (name, client_urls) = match has_started {
@@ -17,8 +17,8 @@ fn cluster(size: u64, have_started: bool) -> Cluster {
     Cluster { members, ..Cluster::default() }
 }
 
-fn known(cluster: &Cluster) -> Known {
-    Known { cluster_id: 7, members: cluster.members.values().cloned().collect() }
+fn cluster_info(cluster: &Cluster) -> ClusterInfo {
+    ClusterInfo { cluster_id: 7, members: cluster.members.values().cloned().collect() }
 }
 
 fn view(cluster: &Cluster) -> View<'_> {
@@ -64,8 +64,8 @@ fn a_peer_of_etcd_is_confirmed_by_its_hash_and_by_who_has_started() {
         (false, true, true, false, "not restored"),
         (true, true, true, true, "restored late, and caught up from another member"),
     ] {
-        let (ours, known) = (cluster(3, started_here), known(&cluster(3, started_there)));
-        let (mut own, theirs) = (restored(), Probed { known: &known, origin: &Origin::default() });
+        let (ours, cluster_info) = (cluster(3, started_here), cluster_info(&cluster(3, started_there)));
+        let (mut own, theirs) = (restored(), Probed { cluster_info: &cluster_info, origin: &Origin::default() });
         own.learn(view(&ours), 2, theirs, has_same_hash);
         assert_eq!(own.accepts(view(&ours), 2, None), expected, "{case}");
     }
@@ -96,7 +96,7 @@ fn only_a_directory_that_was_created_with_another_id_is_refused() {
 #[test]
 fn only_recent_requests_of_a_majority_for_this_member_stop_it() {
     let cluster = cluster(3, true);
-    let verdict = |senders: &[u64], to, later: View<'_>| {
+    let decision = |senders: &[u64], to, later: View<'_>| {
         let mut own = founder();
         for from in senders {
             assert!(own.admit(view(&cluster), greeting(*from, to, 0, 13)).is_err());
@@ -104,23 +104,23 @@ fn only_recent_requests_of_a_majority_for_this_member_stop_it() {
         decide(&own, later, Evidence::Refusals)
     };
     let now = view(&cluster);
-    assert_eq!(verdict(&[2, 3], Some(1), now), Verdict::Stop(Stop::OtherDirectory));
-    assert_eq!(verdict(&[2, 9], Some(1), now), Verdict::Admit, "one voter and a stranger");
-    assert_eq!(verdict(&[2, 3], Some(4), now), Verdict::Admit, "it has the address of another member");
-    assert_eq!(verdict(&[2, 3], None, now), Verdict::Admit, "posts may be for another member");
-    assert_eq!(verdict(&[2, 3], Some(1), View { now: RECENT, ..now }), Verdict::Admit);
-    assert_eq!(verdict(&[2, 3], Some(1), View { has_leader: true, ..now }), Verdict::Admit);
+    assert_eq!(decision(&[2, 3], Some(1), now), IdentityDecision::Stop(Stop::OtherDirectory));
+    assert_eq!(decision(&[2, 9], Some(1), now), IdentityDecision::Admit, "one voter and a stranger");
+    assert_eq!(decision(&[2, 3], Some(4), now), IdentityDecision::Admit, "it has the address of another member");
+    assert_eq!(decision(&[2, 3], None, now), IdentityDecision::Admit, "posts may be for another member");
+    assert_eq!(decision(&[2, 3], Some(1), View { now: RECENT, ..now }), IdentityDecision::Admit);
+    assert_eq!(decision(&[2, 3], Some(1), View { has_leader: true, ..now }), IdentityDecision::Admit);
 }
 
 #[test]
-fn only_a_majority_with_one_restored_origin_outvotes_a_member() {
+fn only_a_majority_with_one_restored_origin_stops_a_member() {
     let outvotes = |origins: &[&'static str], voters| {
         let (mut own, cluster) = (restored(), cluster(voters, false));
         for (from, origin) in (2..).zip(origins) {
             let greeting = Greeting { origin: Some(origin), ..greeting(from, Some(1), 0, 0) };
             assert_eq!(own.admit(view(&cluster), greeting), Err(Refusal::OtherOrigin));
         }
-        decide(&own, view(&cluster), Evidence::Refusals) == Verdict::Stop(Stop::OtherOrigin)
+        decide(&own, view(&cluster), Evidence::Refusals) == IdentityDecision::Stop(Stop::OtherOrigin)
     };
     assert!(outvotes(&["a1", "a1"], 3) && outvotes(&["a1", "b2", "a1", "a1"], 5));
     assert!(!outvotes(&["a1"], 3) && !outvotes(&["a1", "b2"], 3) && !outvotes(&["a1", "a1"], 4));
@@ -128,11 +128,11 @@ fn only_a_majority_with_one_restored_origin_outvotes_a_member() {
 }
 
 #[test]
-fn a_member_gives_way_to_its_own_cluster_or_to_a_majority_only() {
+fn unknown_peers_stop_only_an_outdated_member() {
     let stops = |ours, removed: &[u64], theirs, has_met, responding: &[u64]| {
         let ours = Cluster { removed: removed.iter().copied().collect(), ..cluster(ours, true) };
-        let evidence = Evidence::Stranger { theirs: &known(&cluster(theirs, true)), has_met, responding };
-        decide(&founder(), view(&ours), evidence) == Verdict::Stop(Stop::Outdated)
+        let evidence = Evidence::UnknownPeer { theirs: &cluster_info(&cluster(theirs, true)), has_met, responding };
+        decide(&founder(), view(&ours), evidence) == IdentityDecision::Stop(Stop::Outdated)
     };
     assert!(stops(1, &[], 2, true, &[2]), "an old image");
     assert!(stops(3, &[], 5, true, &[5]), "old images of a former quorum");
@@ -152,13 +152,13 @@ fn side(words: &str, first: u64) -> Vec<Description> {
     let members: Vec<_> = (first..first + voters).map(on_machine).collect();
     let state = words.contains("restored").then(|| "a".to_owned());
     let describe = |at| Description {
-        known: Known { cluster_id: 7 + u64::from(state.is_some()), members: members.clone() },
+        cluster_info: ClusterInfo { cluster_id: 7 + u64::from(state.is_some()), members: members.clone() },
         origin: Origin { state: state.clone(), ..Origin::default() },
         process: Some(at),
         machines: Some(
             ["shared", if words.contains("stranger") { "x" } else { "all" }].map(str::to_owned).into(),
         ),
-        standing: Some(Standing {
+        status: Some(ProcessStatus {
             id: id(at),
             revision: number("revision=").unwrap_or(9).cast_signed(),
             is_recovered: !words.contains("recovering"),
@@ -168,15 +168,15 @@ fn side(words: &str, first: u64) -> Vec<Description> {
     (first..first + number("running=").unwrap_or(voters)).map(describe).collect()
 }
 
-/// The verdict of the first of `ours` on the first of `theirs`.
-fn meet(ours: &[Description], theirs: &[Description]) -> Verdict {
+/// The decision of the first of `ours` on the first of `theirs`.
+fn meet(ours: &[Description], theirs: &[Description]) -> IdentityDecision {
     let own = &ours[0];
-    let members = own.known.members.iter().map(|one| (one.id, one.clone())).collect();
+    let members = own.cluster_info.members.iter().map(|one| (one.id, one.clone())).collect();
     let cluster = Cluster { members, ..Cluster::default() };
     let view =
-        View { cluster_id: own.known.cluster_id, urls: &cluster.members[&1].peer_urls, ..view(&cluster) };
+        View { cluster_id: own.cluster_info.cluster_id, urls: &cluster.members[&1].peer_urls, ..view(&cluster) };
     let responding = &[&ours[1..], theirs].concat();
-    let is_open = own.standing.as_ref().is_some_and(|standing| standing.serves_for.is_some());
+    let is_open = own.status.as_ref().is_some_and(|status| status.serves_for.is_some());
     let machine = Machine {
         url: "",
         theirs: &theirs[0],
@@ -194,9 +194,9 @@ fn meet(ours: &[Description], theirs: &[Description]) -> Verdict {
 }
 
 #[test]
-fn of_two_clusters_on_the_same_machines_one_gives_way() {
-    use Verdict::{Admit, RefuseRestore, Wait};
-    let stop = Verdict::Stop(Stop::OtherCluster);
+fn one_of_two_clusters_on_the_same_machines_stops() {
+    use IdentityDecision::{Admit, RefuseRestore, Wait};
+    let stop = IdentityDecision::Stop(Stop::OtherCluster);
     for (one, other, expected) in [
         ("", "", (stop, Wait)),
         ("revision=20", "", (Wait, stop)),
@@ -215,7 +215,7 @@ fn of_two_clusters_on_the_same_machines_one_gives_way() {
         ("restored", "voters=3 running=2 serves=100", (stop, Wait)),
         ("restored", "voters=3 running=1 serves=100", (Admit, stop)),
         ("restored voters=3 running=1", "voters=3 running=1", (Admit, Admit)),
-        ("voters=3 running=1 serves=1", "revision=1 serves=1", (Verdict::Exit, Admit)),
+        ("voters=3 running=1 serves=1", "revision=1 serves=1", (IdentityDecision::Exit, Admit)),
     ] {
         let (ones, others) = (side(one, 10), side(other, 20));
         assert_eq!((meet(&ones, &others), meet(&others, &ones)), expected, "{one:?} and {other:?}");
@@ -225,18 +225,18 @@ fn of_two_clusters_on_the_same_machines_one_gives_way() {
 }
 
 #[test]
-fn members_of_one_cluster_are_no_rivals() {
+fn members_of_one_cluster_are_no_split_brain() {
     let mut members = side("restored voters=3", 10);
-    assert_eq!(meet(&members[..1], &members[1..]), Verdict::Admit, "a restart");
+    assert_eq!(meet(&members[..1], &members[1..]), IdentityDecision::Admit, "a restart");
     members[0].origin = Origin::default();
-    assert_eq!(meet(&members[..1], &members[1..]), Verdict::Admit, "it has run etcd meanwhile");
+    assert_eq!(meet(&members[..1], &members[1..]), IdentityDecision::Admit, "it has run etcd meanwhile");
     let mut members = side("voters=2", 10);
-    members[1].known.members = vec![member(1, true)];
-    assert_eq!(meet(&members[..1], &members[1..]), Verdict::Admit, "the other has only the first entries");
+    members[1].cluster_info.members = vec![member(1, true)];
+    assert_eq!(meet(&members[..1], &members[1..]), IdentityDecision::Admit, "the other has only the first entries");
 }
 
 #[test]
-fn a_failover_fences_its_own_cluster_once_and_only_if_the_operator_has_stated_it() {
+fn a_declared_failover_fences_only_its_own_cluster_once() {
     let verdicts = |incarnation, failovers: &[u64], successor| {
         let mut cluster = cluster(3, true);
         (cluster.lineage.incarnation, cluster.lineage.failovers) = (incarnation, failovers.to_vec());
@@ -244,15 +244,15 @@ fn a_failover_fences_its_own_cluster_once_and_only_if_the_operator_has_stated_it
         [false, true]
             .map(|is_current| decide(&founder(), view(&cluster), Evidence::Failover { failover, is_current }))
     };
-    assert_eq!(verdicts(5, &[8], Some(9)), [Verdict::Wait, Verdict::Stop(Stop::Replaced)]);
+    assert_eq!(verdicts(5, &[8], Some(9)), [IdentityDecision::Wait, IdentityDecision::Stop(Stop::Replaced)]);
     assert_eq!(
         verdicts(0, &[], Some(9)),
-        [Verdict::Wait, Verdict::Admit],
+        [IdentityDecision::Wait, IdentityDecision::Admit],
         "its log may name the incarnation"
     );
-    assert_eq!(verdicts(5, &[9, 8], Some(9)), [Verdict::Admit; 2], "the fence was raised or lifted");
-    assert_eq!(verdicts(5, &[], None), [Verdict::Admit; 2], "release 0.7.0 has made the promotion");
-    assert_eq!(verdicts(6, &[], Some(9)), [Verdict::Admit; 2], "the standby of another cluster");
+    assert_eq!(verdicts(5, &[9, 8], Some(9)), [IdentityDecision::Admit; 2], "the fence was raised or lifted");
+    assert_eq!(verdicts(5, &[], None), [IdentityDecision::Admit; 2], "release 0.7.0 has made the promotion");
+    assert_eq!(verdicts(6, &[], Some(9)), [IdentityDecision::Admit; 2], "the standby of another cluster");
 }
 
 #[test]

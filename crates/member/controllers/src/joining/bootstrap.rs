@@ -1,26 +1,20 @@
-//! The rule that says who bootstraps a cluster and who joins it, where all machines have the same command line.
+//! Decides which machines bootstrap a cluster and which join it, where all machines have the same command line. The machines that bootstrap it are its *initial members*.
 //!
-//! [`decide`] goes by one round of probes:
+//! [`decide`] uses one round of probes:
 //!
-//! - A member of a cluster that has served clients answers: join that cluster.
-//! - A former member answers that follows the cluster since its move: follow it too.
-//! - Every address of `--join` answers, and no machine there has data: the first ones bootstrap the cluster.
+//! - A member of a cluster that has served clients responds: join that cluster.
+//! - A former member responds, which is a replica since its cluster moved to other machines: become a replica too.
+//! - Every address of `--join` responds, and no machine there has data: the first machines bootstrap the cluster.
 //! - Anything else: wait and probe again.
 //!
 //! An entry without a port means port 2380. On a machine with another peer port that is a guess, since a second cluster may run on
 //! the same hosts. Such a machine waits, and does not enter a cluster that it has found only by a guess.
 //!
-//! The cluster cannot split. All founders write the same first entries under the same ids, because both follow from the
-//! command line; one that bootstraps later founds the same cluster. Only a founder that has voted, loses its disk and
-//! bootstraps once more could break it. But then another machine has data, and either answers or is missing; and nobody
-//! bootstraps while an address does not answer. So the first start needs all machines, and a quorum is enough from then on.
+//! The cluster cannot split. All initial members write the same first entries under the same IDs, because both follow from the command line, so a machine that bootstraps later creates the same cluster. Only an initial member that has voted, loses its disk and bootstraps again could break that. But then another machine has data, and either responds or is missing, and no machine bootstraps while an address does not respond. So the first start needs all machines, and a quorum is enough from then on.
 //!
-//! With `--restore-if-empty`, the machine at the first address goes first, and only it restores: two machines could find
-//! different states. It then serves alone, and the others join it. If no machine sees backups, it bootstraps, and the other
-//! founders do so once they see that.
+//! With `--restore-if-empty`, the machine at the first address goes first, and only it restores: two machines could find different states. It then serves alone, and the others join it. If there are no backups, it bootstraps, and the other initial members do so once they see that.
 //!
-//! One case is left, as in etcd: a disk that is lost between the founder's first vote and the moment when all founders know
-//! that the cluster serves.
+//! One unsafe case is left, as in etcd: a disk that is lost after its member's first vote, and before all initial members know that the cluster serves.
 
 use std::collections::BTreeSet;
 
@@ -29,15 +23,15 @@ use serde::{Deserialize, Serialize};
 
 /// A cluster, as one of its members describes it.
 #[derive(Clone, Debug)]
-pub struct Known {
+pub struct ClusterInfo {
     /// The cluster's id.
     pub cluster_id: u64,
     /// All members.
     pub members: Vec<Member>,
 }
 
-impl Known {
-    /// Members tell the cluster their client URLs when they begin to serve.
+impl ClusterInfo {
+    /// Whether the cluster has served clients. A member publishes its client URLs when it begins to serve.
     pub fn has_served(&self) -> bool {
         self.members.iter().any(|member| !member.client_urls.is_empty())
     }
@@ -46,14 +40,14 @@ impl Known {
 /// What a probe of one address finds.
 #[derive(Clone, Debug)]
 pub enum Probe {
-    /// No answer.
+    /// No response.
     Unreachable,
-    /// No answer, and what is wrong with the address.
+    /// No response, because of the described fault of the address.
     Misaddressed(String),
     /// A machine without data.
     Applicant(Applicant),
     /// A member.
-    Member(Known),
+    Member(ClusterInfo),
     /// A replica that was a member until its cluster moved to the members at these peer URLs.
     FormerMember(Vec<String>),
 }
@@ -63,9 +57,9 @@ impl Probe {
         matches!(self, Probe::Applicant(applicant) if applicant.process == process)
     }
 
-    pub(crate) fn member(&self) -> Option<&Known> {
+    pub(crate) fn member(&self) -> Option<&ClusterInfo> {
         match self {
-            Probe::Member(known) => Some(known),
+            Probe::Member(cluster_info) => Some(cluster_info),
             Probe::Unreachable | Probe::Misaddressed(_) | Probe::Applicant(_) | Probe::FormerMember(_) => {
                 None
             }
@@ -73,25 +67,25 @@ impl Probe {
     }
 }
 
-/// A machine without data, as it answers probes.
+/// A machine without data, as it describes itself in response to a probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applicant {
     /// A random number, by which a process recognises its own address.
     pub process: u64,
     /// The name that the member will have.
     pub name: String,
-    /// The addresses of `--join`, the founders' first.
+    /// The addresses of `--join`. Those of the initial members come first.
     pub addresses: Vec<String>,
     /// The addresses whose entries have no port, if this machine uses another peer port than the default one.
     #[serde(skip)]
     pub guessed: Vec<String>,
-    /// How many of them bootstrap the cluster.
+    /// The number of initial members. The name of the field is part of the wire format.
     pub founders: usize,
     /// `--initial-cluster-token`.
     pub token: String,
     /// `--restore-if-empty`.
     pub restore_if_empty: bool,
-    /// With that flag, why this machine cannot confirm that there are no backups.
+    /// With `--restore-if-empty`, the reason why this machine cannot confirm that there are no backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub objection: Option<String>,
 }
@@ -105,9 +99,9 @@ impl Applicant {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
-    /// Bootstrap the cluster; the names of all founders.
+    /// Bootstrap the cluster, whose initial members have these names.
     Bootstrap(Vec<String>),
-    /// Join the cluster whose members answer.
+    /// Join the cluster whose members respond.
     Join,
     /// Follow the members at these peer URLs.
     Follow(Vec<String>),
@@ -115,11 +109,10 @@ pub(crate) enum Decision {
     Wait(String),
 }
 
-/// What a machine without data does next. `probes` has one for each address; `cluster_id` is that of the cluster that the
-/// founders would bootstrap.
+/// Decides what a machine without data does next. `probes` has one result for each address, and `cluster_id` is the ID of the cluster that the initial members would bootstrap.
 pub(crate) fn decide(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Decision {
-    let serving = probes.iter().filter_map(Probe::member).filter(|known| known.has_served());
-    let serving: BTreeSet<u64> = serving.map(|known| known.cluster_id).collect();
+    let serving = probes.iter().filter_map(Probe::member).filter(|cluster_info| cluster_info.has_served());
+    let serving: BTreeSet<u64> = serving.map(|cluster_info| cluster_info.cluster_id).collect();
     if serving.len() > 1 {
         let ids: Vec<String> = serving.iter().map(|id| format!("{id:x}")).collect();
         return Decision::Wait(format!("--join names members of different clusters: {}", ids.join(", ")));
@@ -127,7 +120,7 @@ pub(crate) fn decide(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Deci
     let mut guess = None;
     for (url, probe) in own.addresses.iter().zip(probes) {
         let decision = match probe {
-            Probe::Member(known) if known.has_served() => Decision::Join,
+            Probe::Member(cluster_info) if cluster_info.has_served() => Decision::Join,
             Probe::FormerMember(members) if serving.is_empty() => Decision::Follow(members.clone()),
             _ => continue,
         };
@@ -143,7 +136,7 @@ pub(crate) fn decide(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Deci
              peer port for a separate cluster"
         ));
     }
-    match founders(own, cluster_id, probes) {
+    match initial_member_names(own, cluster_id, probes) {
         Ok(names) => Decision::Bootstrap(names),
         Err(reason) => Decision::Wait(reason),
     }
@@ -152,15 +145,15 @@ pub(crate) fn decide(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Deci
 /// Whether the cluster that was `found` at a guessed address is the one that the operator means. That is so if a guessed address
 /// leads to this machine too, as behind a port mapping, or if that cluster has a member at this machine's address.
 fn is_guess_confirmed(own: &Applicant, found: &Probe, probes: &[Probe]) -> bool {
-    let members = found.member().map_or(&[][..], |known| &known.members);
+    let members = found.member().map_or(&[][..], |cluster_info| &cluster_info.members);
     let confirms = |url: &String| {
         own.guessed.contains(url) || members.iter().any(|member| member.peer_urls.contains(url))
     };
     own.addresses.iter().zip(probes).any(|(url, probe)| probe.is_from(own.process) && confirms(url))
 }
 
-/// The names of the founders, if every address answers and none of them has been a member.
-fn founders(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Result<Vec<String>, String> {
+/// The names of the initial members, if this machine may bootstrap now. Otherwise the reason to wait.
+fn initial_member_names(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Result<Vec<String>, String> {
     let mut missing = Vec::new();
     let mut names = Vec::new();
     let mut processes = Vec::new();
@@ -190,18 +183,17 @@ fn founders(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Result<Vec<St
                 processes.push(other.process);
                 names.push(other.name.clone());
             }
-            Probe::Member(known) if known.cluster_id != cluster_id => {
+            Probe::Member(cluster_info) if cluster_info.cluster_id != cluster_id => {
                 return Err(format!(
                     "{url} already has the data of another cluster, {:x}, which has not served clients yet",
-                    known.cluster_id
+                    cluster_info.cluster_id
                 ));
             }
-            Probe::Member(known) => {
-                // A member that has just started may not have read all founders from its log yet. Without their names this
-                // machine would write other first entries.
-                let founder = known.members.iter().find(|member| member.peer_urls.contains(url));
+            Probe::Member(cluster_info) => {
+                // A member that has just started may not have read all initial members from its log yet. Without their names this machine would write other first entries.
+                let initial_member = cluster_info.members.iter().find(|member| member.peer_urls.contains(url));
                 let too_early = || format!("{url} has just started, and has not loaded its member list yet");
-                names.push(founder.ok_or_else(too_early)?.name.clone());
+                names.push(initial_member.ok_or_else(too_early)?.name.clone());
             }
         }
     }
@@ -215,8 +207,8 @@ fn founders(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Result<Vec<St
     if let Some(name) = names.iter().find(|name| !seen.insert(name.as_str())) {
         return Err(format!("two machines have the name {name:?}; give each its own with --name"));
     }
-    let is_founder = probes[..own.founders].iter().any(|probe| probe.is_from(own.process));
-    if !is_founder {
+    let is_initial_member = probes[..own.founders].iter().any(|probe| probe.is_from(own.process));
+    if !is_initial_member {
         return Err("this machine will join once the initial members, which are the first machines in \
                     --join, serve clients"
             .to_owned());
@@ -311,15 +303,15 @@ mod tests {
                 None => Probe::Applicant(self.applicant(at)),
                 Some(data) => {
                     let client_urls = if data.has_served { vec!["http://c:2379".to_owned()] } else { vec![] };
-                    let member = |founder: usize| Member {
-                        id: founder as u64 + 1,
-                        name: format!("m{founder}"),
-                        peer_urls: vec![format!("http://m{founder}:2380")],
+                    let member = |initial_member: usize| Member {
+                        id: initial_member as u64 + 1,
+                        name: format!("m{initial_member}"),
+                        peer_urls: vec![format!("http://m{initial_member}:2380")],
                         client_urls: client_urls.clone(),
                         ..Member::default()
                     };
                     let members = (0..self.founders).map(member).collect();
-                    Probe::Member(Known { cluster_id: data.cluster, members })
+                    Probe::Member(ClusterInfo { cluster_id: data.cluster, members })
                 }
             }
         }
@@ -344,8 +336,8 @@ mod tests {
                     machine.data = Some(Data { cluster: CLUSTER, acknowledged: false, has_served: false });
                 }
                 Decision::Join => {
-                    let served = probes.iter().filter_map(Probe::member).find(|known| known.has_served());
-                    let cluster = served.map_or(0, |known| known.cluster_id);
+                    let served = probes.iter().filter_map(Probe::member).find(|cluster_info| cluster_info.has_served());
+                    let cluster = served.map_or(0, |cluster_info| cluster_info.cluster_id);
                     self.machines[at].data = Some(Data { cluster, acknowledged: true, has_served: true });
                 }
                 Decision::Wait(_) | Decision::Follow(_) => {}
@@ -353,7 +345,7 @@ mod tests {
             decision
         }
 
-        /// A quorum of founders elects a leader, serves, and acknowledges writes.
+        /// A quorum of initial members elects a leader, serves, and acknowledges writes.
         fn elect(&mut self) {
             let takes_part = |machine: &&mut Machine| {
                 machine.up && machine.data.is_some_and(|data| data.cluster == CLUSTER)
@@ -396,13 +388,13 @@ mod tests {
     }
 
     #[test]
-    fn a_founder_waits_for_the_names_of_the_others() {
+    fn an_initial_member_waits_for_the_other_names() {
         let mut world = World::new(1);
         world.machines.truncate(2);
         world.founders = 2;
         let own = world.applicant(1);
         let decide_with = |members| {
-            let other = Probe::Member(Known { cluster_id: CLUSTER, members });
+            let other = Probe::Member(ClusterInfo { cluster_id: CLUSTER, members });
             decide(&own, CLUSTER, &[other, Probe::Applicant(own.clone())])
         };
         let first =
@@ -417,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn founders_agree_on_restoring() {
+    fn initial_members_agree_on_restoring() {
         let response =
             br#"{"process":1,"name":"a","addresses":["a","b"],"founders":2,"token":"t","restore_if_empty":false}"#;
         let first: Applicant = apply::from_json(response).expect("the response of an applicant");
@@ -462,12 +454,12 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_with_another_peer_port_enters_no_cluster_that_only_a_guess_has_found() {
+    fn a_cluster_found_at_a_guessed_port_is_not_joined() {
         let urls = |text: &str| Vec::from_iter(text.split_whitespace().map(|at| format!("http://{at}")));
         let cluster = |members: &str| {
             let member =
                 |url| Member { peer_urls: vec![url], client_urls: urls("c:2379"), ..Member::default() };
-            Probe::Member(Known {
+            Probe::Member(ClusterInfo {
                 cluster_id: CLUSTER,
                 members: urls(members).into_iter().map(member).collect(),
             })

@@ -1,32 +1,31 @@
-//! Whether a machine that is about to found a cluster must leave that to a restore.
+//! Decides whether existing backups keep a machine without data from bootstrapping an empty cluster.
 
 use futures_util::future::join_all;
 
-use crate::calls::members::{PROBE_TIMEOUT, ask};
+use crate::calls::members::{PROBE_TIMEOUT, query};
 use crate::calls::{Signing, Transport};
-use crate::start::Answer;
+use crate::start::StepResult;
 
-/// Decides after `read`, an attempt at [`backup::own_backups`]. Backups that cannot be read may have data, so they stop the
-/// founding as those with data do. `peer_urls` are those of the other founders of `cluster_id`.
-pub async fn judge_backups(
+/// Decides on `read`, the result of [`backup::own_backups`]. Backups that cannot be read may have data, so they prevent the bootstrap too. The exception is a machine that starts late, when its cluster already serves. `peer_urls` are those of the other initial members of `cluster_id`.
+pub async fn check_backups(
     read: Result<Option<String>, String>,
     cluster_id: u64,
     peer_urls: &[String],
     network: &impl Transport,
-) -> Answer {
+) -> StepResult {
     let obstacle = match read {
-        Ok(None) => return Answer::NoBackups,
-        Ok(Some(found)) => Answer::OwnBackups(found),
-        Err(_) if planted::is("silence-ends-the-wait") => return Answer::NoBackups,
-        Err(error) => Answer::UnreadableBackups(error),
+        Ok(None) => return StepResult::NoBackups,
+        Ok(Some(found)) => StepResult::OwnBackups(found),
+        Err(_) if planted::is("silence-ends-the-wait") => return StepResult::NoBackups,
+        Err(error) => StepResult::UnreadableBackups(error),
     };
     let peers =
-        join_all(peer_urls.iter().map(|url| ask(network, url, Signing::Unsigned, PROBE_TIMEOUT))).await;
-    // A founder that has not served may only have missed the backups, and a restored one has another log.
+        join_all(peer_urls.iter().map(|url| query(network, url, Signing::Unsigned, PROBE_TIMEOUT))).await;
+    // A peer that has not served may only have overlooked the backups, and a restored peer has another log.
     let is_late = peers.iter().flatten().any(|peer| {
-        peer.known.cluster_id == cluster_id
-            && (peer.known.has_served() || planted::is("any-founder-is-followed"))
+        peer.cluster_info.cluster_id == cluster_id
+            && (peer.cluster_info.has_served() || planted::is("any-founder-is-followed"))
             && peer.origin.state.is_none()
     });
-    if is_late && !planted::is("late-founder-waits") { Answer::NoBackups } else { obstacle }
+    if is_late && !planted::is("late-founder-waits") { StepResult::NoBackups } else { obstacle }
 }

@@ -4,9 +4,7 @@
 //! first and then adds a learner, so no quorum ever grows by a member without data. It replaces one member at a time, and
 //! only while the others are a quorum.
 //!
-//! An empty disk never returns under the id of a member that may have voted or acknowledged entries: it would break the
-//! promises of its former self. So only the process that was added last, and asks again because the answer was lost, gets
-//! the same id twice.
+//! An empty disk never returns under the ID of a member that may have voted or acknowledged entries, since Raft relies on a member remembering both. So only the process that was added last, and repeats its request because the response was lost, gets the same ID twice.
 
 use std::time::Duration;
 
@@ -36,7 +34,7 @@ pub struct JoinRequest {
     /// Where other members will reach it.
     #[serde(rename = "peerURLs")]
     pub peer_urls: Vec<String>,
-    /// The random number of the process; 0 from versions that send none.
+    /// The random number that identifies the process, or 0 from releases that send none.
     #[serde(default)]
     pub process: u64,
 }
@@ -46,7 +44,7 @@ pub struct JoinRequest {
 pub enum JoinRequestError {
     /// Another member leads, and only the leader admits machines.
     NotLeader,
-    /// Another reason, in words for people.
+    /// Any other reason, as a message for the operator.
     Refused(String),
 }
 
@@ -59,7 +57,7 @@ impl From<ChangeError> for JoinRequestError {
     }
 }
 
-/// The admissions and repairs that one member decides on: one at a time.
+/// The state of the admissions and repairs that this member decides as leader. The lock allows one decision at a time.
 #[derive(Debug, Default)]
 pub struct Joins(pub(crate) Mutex<Decisions>);
 
@@ -76,7 +74,7 @@ struct Admitted {
     id: u64,
 }
 
-/// Lets a machine without data join, if `leader` leads; the members then.
+/// Admits a machine without data, if `leader` leads. Returns the member list.
 ///
 /// # Errors
 /// The machine cannot join now.
@@ -84,12 +82,12 @@ pub async fn admit(
     leader: &impl MembershipHost,
     request: &JoinRequest,
 ) -> Result<Vec<Member>, JoinRequestError> {
-    // The verdict holds only in this term: the next leader may admit another machine while this member still waits.
+    // The decision holds only in this term: the next leader may admit another machine while this member still waits.
     let term = Some(raft::Term(leader.raft().term()));
     if !leader.raft().is_leader() {
         return Err(JoinRequestError::NotLeader);
     }
-    // It may have yet to correct its own address, or to give way to another cluster.
+    // A starting leader may still have to correct its own address, or to stop because of another cluster.
     if !leader.phases().published.is_set() && !planted::is("admitted-while-starting") {
         return Err(JoinRequestError::Refused("the leader is starting".to_owned()));
     }
@@ -100,11 +98,11 @@ pub async fn admit(
     let added = added.map(|last| last.id);
     let learners =
         Learners { limit: leader.settings().max_learners, are_promoted: leader.settings().auto_promote };
-    match judge(&cluster, request, added, learners, |id| uptime(leader, id)) {
-        Verdict::Refuse(words) => return Err(JoinRequestError::Refused(words)),
-        Verdict::Added => return Ok(cluster.members.values().cloned().collect()),
-        Verdict::Add => {}
-        Verdict::Replace(id) => {
+    match decide_admission(&cluster, request, added, learners, |id| uptime(leader, id)) {
+        Admission::Refuse(reason) => return Err(JoinRequestError::Refused(reason)),
+        Admission::Added => return Ok(cluster.members.values().cloned().collect()),
+        Admission::Add => {}
+        Admission::Replace(id) => {
             tracing::warn!(
                 "local-member-id" = format!("{:x}", leader.id()),
                 "removed-member-id" = format!("{id:x}"),
@@ -118,7 +116,7 @@ pub async fn admit(
     let (learner, members) = match membership::add_in(leader, term, &request.peer_urls, true).await {
         Err(error @ ChangeError::Unhealthy) => {
             let cluster = leader.cluster();
-            let advice = about_dead(&cluster, cluster.voters(), |id| uptime(leader, id));
+            let advice = disconnected_advice(&cluster, cluster.voters(), |id| uptime(leader, id));
             return Err(JoinRequestError::Refused(format!("{error}{advice}")));
         }
         added => added?,
@@ -134,14 +132,12 @@ pub async fn admit(
     Ok(members)
 }
 
-/// Lets a machine in that may only take a place which was made for it: a member with its address that has never started. `why`
-/// says so to all others. The members then.
+/// Admits a machine only as a member that was already added with its address, and has never started. Any other machine is refused with the message `why`. Returns the member list.
 ///
-/// Where there is a leader, only it should be asked. But the machine may be the one that the quorum lacks, so without a leader any
-/// member knows the place.
+/// If there is a leader, only the leader should get this request. But the machine may be the one that the quorum lacks, so without a leader any member may admit it.
 ///
 /// # Errors
-/// There is no such place, or another machine has taken it.
+/// No such member exists, or another machine has joined as that member.
 pub async fn admit_expected(
     leader: &impl MembershipHost,
     request: &JoinRequest,
@@ -185,33 +181,32 @@ struct Learners {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
+enum Admission {
     /// The machine was added already, and has not started yet.
     Added,
     Add,
-    /// It replaces this member.
+    /// The machine replaces the member with this ID.
     Replace(u64),
     Refuse(String),
 }
 
-/// `added` is the learner that was added for this very process; `connected_for` says for how long a member could be
-/// reached, none if it cannot be.
-fn judge(
+/// Decides on a request to join. `added` is the learner that was already added for the requesting process. `connected_for` returns for how long a member has been connected, or None if it is not.
+fn decide_admission(
     cluster: &Cluster,
     request: &JoinRequest,
     added: Option<u64>,
     learners: Learners,
     connected_for: impl Fn(u64) -> Option<Duration>,
-) -> Verdict {
+) -> Admission {
     let members = cluster.members.values();
     let mut same: Vec<&Member> = members
-        .filter(|member| member.name == request.name || urls_meet(&member.peer_urls, &request.peer_urls))
+        .filter(|member| member.name == request.name || urls_overlap(&member.peer_urls, &request.peer_urls))
         .collect();
     let former = match (same.pop(), same.pop()) {
         (Some(former), None) => Some(former),
         (None, _) => None,
         (Some(one), Some(other)) => {
-            return Verdict::Refuse(format!(
+            return Admission::Refuse(format!(
                 "the name {:?} and the address {} belong to two different members, {:x} and {:x}",
                 request.name,
                 request.peer_urls.join(","),
@@ -224,11 +219,11 @@ fn judge(
         // Planted: lost-disk-keeps-its-id.
         let keeps_its_id = planted::is("lost-disk-keeps-its-id") && former.peer_urls == request.peer_urls;
         if added == Some(former.id) || keeps_its_id {
-            return Verdict::Added;
+            return Admission::Added;
         }
         // Planted: replace-the-living.
         if connected_for(former.id).is_some() && !planted::is("replace-the-living") {
-            return Verdict::Refuse(format!(
+            return Admission::Refuse(format!(
                 "the member {:?} runs at {}; a joining machine needs a different --name and peer URL",
                 former.name,
                 former.peer_urls.join(",")
@@ -247,16 +242,16 @@ fn judge(
     // Planted: two-join-at-once.
     if !planted::is("two-join-at-once") {
         if let Some(id) = others().find(is_joining).map(|member| member.id).or(repaired) {
-            let advice = about_dead(cluster, [id], &connected_for);
-            return Verdict::Refuse(format!(
+            let advice = disconnected_advice(cluster, [id], &connected_for);
+            return Admission::Refuse(format!(
                 "machines join one at a time, and member {id:x} is still joining{advice}"
             ));
         }
-        // Checked before the former member is removed.
-        let standing = Vec::from_iter(others().filter(|member| member.is_learner).map(|member| member.id));
-        if standing.len() >= learners.limit {
-            let advice = about_dead(cluster, standing, &connected_for);
-            return Verdict::Refuse(format!(
+        // The limit is checked here, so that the former member is not removed for an addition that would fail.
+        let other_learners = Vec::from_iter(others().filter(|member| member.is_learner).map(|member| member.id));
+        if other_learners.len() >= learners.limit {
+            let advice = disconnected_advice(cluster, other_learners, &connected_for);
+            return Admission::Refuse(format!(
                 "the cluster has as many learners as --max-learners allows{advice}"
             ));
         }
@@ -265,16 +260,16 @@ fn judge(
     let is_healthy = |member: &&Member| connected_for(member.id).is_some_and(|time| time > HEALTHY);
     let running = others().filter(|member| !member.is_learner).filter(is_healthy).count();
     if running < majority(voters) {
-        return Verdict::Refuse(format!(
+        return Admission::Refuse(format!(
             "only {running} of {voters} voting members have a stable connection, which is no quorum; start \
              or reconnect the others"
         ));
     }
-    former.map_or(Verdict::Add, |former| Verdict::Replace(former.id))
+    former.map_or(Admission::Add, |former| Admission::Replace(former.id))
 }
 
-/// The end of a refusal: the next step for each of the members `ids` that is not connected.
-fn about_dead(
+/// The advice to append to a refusal: what to do about each of the members `ids` that is not connected.
+fn disconnected_advice(
     cluster: &Cluster,
     ids: impl IntoIterator<Item = u64>,
     connected_for: impl Fn(u64) -> Option<Duration>,
@@ -300,11 +295,11 @@ pub fn removal(cluster: &Cluster, id: u64) -> String {
     format!("`cairn member remove {}`", name.unwrap_or_else(|| format!("{id:x}")))
 }
 
-fn urls_meet(some: &[String], others: &[String]) -> bool {
+fn urls_overlap(some: &[String], others: &[String]) -> bool {
     some.iter().any(|url| others.contains(url))
 }
 
-/// Gives learners their votes once they have caught up, while `leader` leads. Never ends.
+/// Promotes learners once they have caught up, while `leader` leads. Never returns.
 pub async fn promote_learners(leader: &impl MembershipHost) {
     loop {
         crate::sleep_until_aligned_tick(leader, LEARNER_INTERVAL).await;
@@ -330,16 +325,16 @@ fn learner_that_has_caught_up(leader: &impl MembershipHost) -> Option<u64> {
     let cluster = leader.cluster();
     let mut learners =
         cluster.members.values().filter(|member| member.is_learner && !member.client_urls.is_empty());
-    // The status of raft is not free, and learners are rare.
+    // Raft's status is costly and learners are rare, so it is read only if there is a learner.
     let id = learners.next().filter(|_| leader.raft().is_leader())?.id;
     let status = leader.raft_status();
     let peer = status.peers.iter().find(|peer| peer.id.0 == id)?;
-    // Not `peer.active`: raft may have looked for its quorum just before each look here.
+    // `peer.active` is not used, since Raft's quorum check may have reset it just before each of these polls.
     let is_there = uptime(leader, id).is_some();
     (is_there && has_caught_up(peer.matched.0, status.stable.0)).then_some(id)
 }
 
-/// Whether a learner may vote: it has this much of its log in common with the leader, whose log is that long.
+/// Whether a learner may become a voter. `learner` is its match index, and `leader` is the leader's last index.
 pub fn has_caught_up(learner: u64, leader: u64) -> bool {
     // Planted: promote-too-early.
     u128::from(learner) * 100 >= u128::from(leader) * u128::from(CAUGHT_UP_PERCENT)
@@ -376,13 +371,13 @@ mod tests {
         JoinRequest { name: name.to_owned(), peer_urls: vec![format!("http://{host}:2380")], process: 7 }
     }
 
-    fn judged(cluster: &Cluster, name: &str, host: &str, connected: &[u64]) -> Verdict {
-        judge(cluster, &request(name, host), None, PROMOTED, |id| connected.contains(&id).then_some(LONG))
+    fn judged(cluster: &Cluster, name: &str, host: &str, connected: &[u64]) -> Admission {
+        decide_admission(cluster, &request(name, host), None, PROMOTED, |id| connected.contains(&id).then_some(LONG))
     }
 
     fn refusal(cluster: &Cluster, request: &JoinRequest, connected: &[u64]) -> String {
-        match judge(cluster, request, None, PROMOTED, |id| connected.contains(&id).then_some(LONG)) {
-            Verdict::Refuse(words) => words,
+        match decide_admission(cluster, request, None, PROMOTED, |id| connected.contains(&id).then_some(LONG)) {
+            Admission::Refuse(reason) => reason,
             other => panic!("{other:?}"),
         }
     }
@@ -390,13 +385,13 @@ mod tests {
     #[test]
     fn dead_members_are_replaced_one_at_a_time_while_a_quorum_runs() {
         let three = cluster("abc");
-        assert_eq!(judged(&three, "a", "a", &[2, 3]), Verdict::Replace(1));
-        assert_eq!(judged(&three, "a", "elsewhere", &[2, 3]), Verdict::Replace(1), "by its name");
-        assert_eq!(judged(&three, "new", "a", &[2, 3]), Verdict::Replace(1), "by its address");
-        assert_eq!(judged(&three, "d", "d", &[1, 2, 3]), Verdict::Add);
-        assert_eq!(judged(&three, "d", "d", &[1, 2]), Verdict::Add);
-        assert_eq!(judged(&cluster("a"), "b", "b", &[1]), Verdict::Add, "a lone member may get others");
-        assert_eq!(judged(&cluster("abC"), "c", "c", &[1, 2]), Verdict::Replace(3), "a learner that died");
+        assert_eq!(judged(&three, "a", "a", &[2, 3]), Admission::Replace(1));
+        assert_eq!(judged(&three, "a", "elsewhere", &[2, 3]), Admission::Replace(1), "by its name");
+        assert_eq!(judged(&three, "new", "a", &[2, 3]), Admission::Replace(1), "by its address");
+        assert_eq!(judged(&three, "d", "d", &[1, 2, 3]), Admission::Add);
+        assert_eq!(judged(&three, "d", "d", &[1, 2]), Admission::Add);
+        assert_eq!(judged(&cluster("a"), "b", "b", &[1]), Admission::Add, "a lone member may get others");
+        assert_eq!(judged(&cluster("abC"), "c", "c", &[1, 2]), Admission::Replace(3), "a learner that died");
 
         assert!(refusal(&three, &request("a", "a"), &[1, 2, 3]).contains("\"a\" runs at http://a:2380"));
         assert!(refusal(&three, &request("a", "b"), &[3]).contains("two different members, 2 and 1"));
@@ -405,27 +400,27 @@ mod tests {
             refusal(&cluster("abcD"), &request("a", "a"), &[2, 3, 4]).contains("one at a time, and member 4")
         );
         let restarted = |id| Some(if id == 1 { Duration::from_millis(1) } else { LONG });
-        let verdict = judge(&three, &request("a", "a"), None, PROMOTED, restarted);
-        assert!(matches!(verdict, Verdict::Refuse(_)), "a member that has just started runs: {verdict:?}");
+        let admission = decide_admission(&three, &request("a", "a"), None, PROMOTED, restarted);
+        assert!(matches!(admission, Admission::Refuse(_)), "a member that has just started runs: {admission:?}");
     }
 
     #[test]
-    fn a_standing_learner_blocks_only_at_the_limit_and_never_counts_for_the_quorum() {
+    fn a_permanent_learner_counts_for_the_limit_but_not_the_quorum() {
         let judged = |limit, connected: &[u64]| {
             let learners = Learners { limit, are_promoted: false };
-            judge(&cluster("abcD"), &request("a", "a"), None, learners, |id| {
+            decide_admission(&cluster("abcD"), &request("a", "a"), None, learners, |id| {
                 connected.contains(&id).then_some(LONG)
             })
         };
-        assert_eq!(judged(2, &[2, 3, 4]), Verdict::Replace(1));
-        assert!(matches!(judged(1, &[2, 3, 4]), Verdict::Refuse(words) if words.contains("--max-learners")));
-        assert!(matches!(judged(2, &[2, 4]), Verdict::Refuse(words) if words.contains("no quorum")));
+        assert_eq!(judged(2, &[2, 3, 4]), Admission::Replace(1));
+        assert!(matches!(judged(1, &[2, 3, 4]), Admission::Refuse(reason) if reason.contains("--max-learners")));
+        assert!(matches!(judged(2, &[2, 4]), Admission::Refuse(reason) if reason.contains("no quorum")));
     }
 
     #[test]
     fn a_learner_that_blocks_is_to_be_removed_only_if_it_is_dead() {
         for (are_promoted, is_dead) in [(true, true), (true, false), (false, true), (false, false)] {
-            let verdict = judge(
+            let admission = decide_admission(
                 &cluster("abcX"),
                 &request("e", "e"),
                 None,
@@ -433,7 +428,7 @@ mod tests {
                 |id| (id < 4 || !is_dead).then_some(LONG),
             );
             assert!(
-                matches!(verdict, Verdict::Refuse(words) if words.contains("`cairn member remove x`") == is_dead)
+                matches!(admission, Admission::Refuse(reason) if reason.contains("`cairn member remove x`") == is_dead)
             );
         }
     }
@@ -454,13 +449,13 @@ mod tests {
         let mut four = cluster("abcD");
         let added = four.members.get_mut(&4).unwrap();
         (added.name, added.client_urls) = (String::new(), Vec::new());
-        let judged = |added| judge(&four, &request("d", "d"), added, PROMOTED, |id| (id < 4).then_some(LONG));
-        assert_eq!(judged(Some(4)), Verdict::Added);
-        assert_eq!(judged(None), Verdict::Replace(4), "it may have started, and lost its disk");
+        let judged = |added| decide_admission(&four, &request("d", "d"), added, PROMOTED, |id| (id < 4).then_some(LONG));
+        assert_eq!(judged(Some(4)), Admission::Added);
+        assert_eq!(judged(None), Admission::Replace(4), "it may have started, and lost its disk");
     }
 
     #[test]
-    fn a_place_is_for_the_machine_at_its_address_until_it_has_started() {
+    fn an_added_member_is_expected_at_its_address_until_it_starts() {
         let place =
             |of: &Cluster, host| expected(of, &request("any", host).peer_urls).map(|member| member.id);
         let mut four = cluster("abcd");
@@ -472,10 +467,10 @@ mod tests {
     }
 
     #[test]
-    fn a_founder_without_client_urls_is_replaced_since_it_may_have_voted() {
+    fn an_initial_member_without_client_urls_is_replaced() {
         let mut three = cluster("abc");
         three.members.get_mut(&1).unwrap().client_urls.clear();
-        assert_eq!(judged(&three, "a", "a", &[2, 3]), Verdict::Replace(1));
+        assert_eq!(judged(&three, "a", "a", &[2, 3]), Admission::Replace(1));
     }
 
     #[test]

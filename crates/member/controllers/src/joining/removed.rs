@@ -11,15 +11,14 @@
 //! | it is admitted | it sets the old data aside |
 //! | it has caught up, and its cluster has removed that ID | it deletes the old data |
 //!
-//! Every other start is that of the old member. So the directory never founds a cluster, and a member that only believed itself
-//! removed goes on. Data of another cluster, such as the one before all other disks were lost, may be the last copy, and are kept.
+//! Every other start runs the old member. So the directory never bootstraps a cluster, and a member that only believed itself removed continues. Data of another cluster, such as the one before all other disks were lost, may be the last copy, and is kept.
 
 use datadir::{DataDir, Error, MemberState};
 use futures_util::future::join_all;
 
 use super::{Probe, probe};
 use crate::identity::IdentityHost;
-use crate::{DutySettings, Transport};
+use crate::{ControllerSettings, Transport};
 
 /// Records that the cluster has this deployment as a member.
 pub fn record_membership(dir: &DataDir, token: &str) {
@@ -46,7 +45,7 @@ pub fn predecessor(state: &MemberState, token: &str) -> Option<u64> {
 }
 
 /// True if a cluster serves at the other addresses of `--join`, and none of its members there lists the member `id`.
-pub async fn is_confirmed(network: &impl Transport, settings: &DutySettings, id: u64) -> bool {
+pub async fn is_confirmed(network: &impl Transport, settings: &ControllerSettings, id: u64) -> bool {
     let mut probes = Vec::new();
     for url in &settings.join {
         if !settings.peer_urls.contains(url) {
@@ -54,8 +53,8 @@ pub async fn is_confirmed(network: &impl Transport, settings: &DutySettings, id:
         }
     }
     let probes = join_all(probes).await;
-    let serving = || probes.iter().filter_map(Probe::member).filter(|known| known.has_served());
-    serving().next().is_some() && serving().flat_map(|known| &known.members).all(|member| member.id != id)
+    let serving = || probes.iter().filter_map(Probe::member).filter(|cluster_info| cluster_info.has_served());
+    serving().next().is_some() && serving().flat_map(|cluster_info| &cluster_info.members).all(|member| member.id != id)
 }
 
 /// Records the token of a member that has caught up, and deletes the data of its predecessors in this cluster.
@@ -69,7 +68,7 @@ pub(crate) async fn settle(host: &impl IdentityHost) {
         record_membership(&dir, &token);
         log_failure(dir.delete_removed(|id| cluster.removed.contains(&id)));
     });
-    // It fails only when the member stops.
+    // `with_files` fails only when the member stops.
     let _ = work.await;
 }
 

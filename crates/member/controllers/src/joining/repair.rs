@@ -1,4 +1,6 @@
-//! The leader's part of a repair: a member with damaged data is removed, and returns as a learner without them.
+//! The leader's part of a repair: a member with damaged data is removed, and returns as a learner without that data.
+//!
+//! In the diagram, F is the former, damaged member, and S is its *successor*: the new member ID for the same machine. The *place* of a request is the member, or the reserved successor, that the request stands for.
 //!
 //! ```text
 //! damaged member              leader                                      log
@@ -15,12 +17,12 @@
 //! - One repair runs at a time, until its member has the role that it had.
 //! - A voter is removed only if the other voters are a quorum. If it still runs, these must also be undamaged and up to date,
 //!   because the cluster loses a working vote.
-//! - A voter is removed only by a cluster in which it has served, or that was restored. A majority that was emptied founds the
+//! - A voter is removed only by a cluster in which it has served, or that was restored. A majority that was emptied bootstraps the
 //!   cluster again under the same IDs, and the member that it has never seen has the only copy of the data.
 //! - No member is removed while the member lists differ: it may be the only one with the right list.
 //! - Only the process that listens at a member's peer URL can ask for its repair. A copy of its directory cannot.
 //! - A member that was removed in any other way stays out, and so does an old copy of one that was repaired.
-//! - A repair that cannot go on raises the alarm [`apply::REPAIR_BLOCKED`], which ends with its cause.
+//! - A repair that cannot continue raises the alarm [`apply::REPAIR_BLOCKED`], which is cleared when its cause is gone.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -48,9 +50,9 @@ pub const MIN_VOTERS: usize = 3;
 /// A damaged member's request for its repair. It is repeated until it is granted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepairRequest {
-    /// The id that belongs to the damaged data.
+    /// The member ID that belongs to the damaged data.
     pub member: u64,
-    /// Its peer URLs, as it last knew them.
+    /// The member's peer URLs, as it last knew them.
     pub peer_urls: Vec<String>,
     /// The random number of the process.
     pub process: u64,
@@ -67,25 +69,25 @@ pub struct Condition {
     pub is_damaged: bool,
 }
 
-/// The cluster has removed the damaged member, and has a place for its machine.
+/// The leader's response once the cluster has removed the damaged member, and has added its successor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     /// The member that the machine becomes.
     pub successor: Member,
     /// All members.
     pub members: Vec<Member>,
-    /// Whether the successor is to be promoted. None if the log does not say: the operator or an earlier release added it.
+    /// Whether the successor is to be promoted. None if the log has no such record, because the operator or an earlier release added the successor.
     pub gets_vote: Option<bool>,
 }
 
 /// Why a repair is not granted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RepairError {
-    /// Only the leader decides.
+    /// The member that got the request is not the leader.
     NotLeader,
-    /// Not now, for this reason.
+    /// The repair is not possible now, for this reason.
     Blocked(String),
-    /// Never, for this reason: the data are those of a removed member.
+    /// The repair will never be granted, because the data belongs to a removed member. The text is for the operator.
     Removed(String),
 }
 
@@ -108,7 +110,7 @@ impl From<ChangeError> for RepairError {
 #[derive(Debug, Default)]
 pub(crate) struct Memory {
     term: Term,
-    /// The end of the log when a removal had an unknown outcome. Nothing is decided until that is applied.
+    /// The last index of the log when a removal had an unknown outcome. Nothing is decided until that index is applied.
     unsettled: Index,
     /// Blocked repairs, by member.
     waiting: BTreeMap<u64, Waiting>,
@@ -128,7 +130,7 @@ impl Memory {
         }
     }
 
-    /// Notes that a repair cannot go on, and raises the alarm once `delay` has passed.
+    /// Records that a repair cannot continue, and raises the alarm once `delay` has passed.
     async fn block(&mut self, leader: &impl RepairHost, id: u64, reason: &str, delay: Duration) {
         let (now, committed) = (leader.now(), leader.raft_status().hard_state.commit);
         let waiting = self.waiting.entry(id).or_insert(Waiting { since: now, committed });
@@ -142,14 +144,14 @@ impl Memory {
     }
 }
 
-/// Where a request leads, by the log.
+/// The member or reserved successor that a repair request stands for, according to the applied state.
 #[derive(Clone, Copy, Debug)]
 enum Place<'a> {
-    /// To a member that has to be removed first.
+    /// The damaged member, which has to be removed first.
     Taken(&'a Member),
-    /// To a successor that has not been added yet.
+    /// A successor whose ID is reserved, but that has not been added yet.
     Reserved(&'a Repair),
-    /// To a member that has never started.
+    /// A member that was added for this machine, and has never started.
     Ready(&'a Member),
 }
 
@@ -207,7 +209,7 @@ impl<'a> Place<'a> {
 #[derive(Clone, Copy, Debug, Default)]
 struct Observed {
     connected_for: Option<Duration>,
-    /// The end of its log, as far as it has acknowledged that to this leader.
+    /// The member's match index, as this leader knows it.
     matched: Index,
     is_damaged: bool,
 }
@@ -217,14 +219,14 @@ struct Observed {
 struct View {
     leader: u64,
     members: BTreeMap<u64, Observed>,
-    /// The peer URLs at which the requesting process has answered.
+    /// The peer URLs at which the requesting process has responded.
     requester_at: Vec<String>,
     /// A recent commit index. A member that has it is up to date.
     committed: Index,
     learner_limit: usize,
-    /// The log began with an empty cluster.
+    /// Whether the log began with an empty cluster, and not with a restore.
     began_empty: bool,
-    /// A member that has another member list than the leader.
+    /// The name of a member that has another member list than the leader.
     other_member_list: Option<String>,
 }
 
@@ -242,7 +244,7 @@ enum Decision {
     Grant(u64),
     /// The repair of this member has to wait, which leads to the alarm.
     Wait(u64, String),
-    /// The request does not speak for a member.
+    /// The request does not come from a present member or its successor.
     Refuse(RepairError),
 }
 
@@ -261,7 +263,7 @@ fn decide(cluster: &Cluster, request: &RepairRequest, view: &View) -> Decision {
              of that member's data, or the URL is outdated and needs `cairn member update`",
             urls.join(",")
         );
-        // A member with an obstacle may exit as soon as it has reported that.
+        // A member that cannot be repaired may exit as soon as it has reported why, and so no longer responds.
         return match (place, &request.obstacle) {
             (Place::Taken(_), Some(obstacle)) if !is_connected => Decision::Wait(id, obstacle.clone()),
             _ => Decision::Refuse(RepairError::Blocked(reason)),
@@ -343,7 +345,7 @@ pub fn too_few_voters(voters: usize) -> String {
     )
 }
 
-/// The place for the successor of `member`.
+/// Chooses an unused ID and the role for the successor of `member`.
 fn plan(cluster: &Cluster, member: &Member, salt: u64) -> Repair {
     let is_free = |id: &u64| {
         *id != 0
@@ -353,7 +355,7 @@ fn plan(cluster: &Cluster, member: &Member, salt: u64) -> Repair {
     };
     let first = (member.id ^ salt).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
     let successor = (0..).map(|step| first.wrapping_add(step)).find(is_free).expect("ids outnumber members");
-    // A successor that fails before its promotion passes on the role that it was owed.
+    // If `member` is itself the unpromoted successor of a voter, its own successor becomes a voter.
     let is_learner =
         member.is_learner && cluster.repair_that_added(member.id).is_none_or(|earlier| earlier.is_learner);
     // Planted: repaired-learner-votes.
@@ -370,12 +372,12 @@ pub async fn grant_repair(leader: &impl RepairHost, request: &RepairRequest) -> 
         return Err(RepairError::NotLeader);
     }
     let hard_state = leader.raft_status().hard_state;
-    let (conditions, lists) = tokio::join!(ask_conditions(leader, request), member_lists::compare(leader));
+    let (conditions, lists) = tokio::join!(request_conditions(leader, request), member_lists::compare(leader));
     lists.map_err(|error| JoinRequestError::Refused(error.to_string()))?;
     let memory = &mut leader.joins().0.lock().await.repairs;
     memory.enter(hard_state.term);
     leader.linearize().await.map_err(|error| JoinRequestError::Refused(error.to_string()))?;
-    // A removal, an addition and the grant.
+    // A repair needs three decisions at most: the removal, the addition and the grant.
     for _ in 0..3 {
         let status = leader.raft_status();
         if !leader.raft().is_leader() || status.hard_state.term != hard_state.term {
@@ -418,20 +420,20 @@ pub async fn grant_repair(leader: &impl RepairHost, request: &RepairRequest) -> 
     Err(RepairError::Blocked("an earlier membership change is not applied yet".to_owned()))
 }
 
-/// The conditions of the process at the requested place and of all connected members, by peer URL.
-async fn ask_conditions(leader: &impl RepairHost, request: &RepairRequest) -> BTreeMap<String, Condition> {
+/// Queries the process at the requester's peer URLs, and all connected members. Returns their conditions by peer URL.
+async fn request_conditions(leader: &impl RepairHost, request: &RepairRequest) -> BTreeMap<String, Condition> {
     let cluster = leader.cluster();
     let Ok(place) = Place::of(&cluster, request) else { return BTreeMap::new() };
     let is_asked = |member: &&Member| {
         member.id != leader.id() && member.id != place.id() && uptime(leader, member.id).is_some()
     };
     let others = cluster.members.values().filter(is_asked).flat_map(|member| &member.peer_urls);
-    let ask = async |url: &String| Some((url.clone(), request_condition(leader, url).await?));
-    let mut questions = Vec::new();
+    let query = async |url: &String| Some((url.clone(), request_condition(leader, url).await?));
+    let mut requests = Vec::new();
     for url in others.chain(place.peer_urls()) {
-        questions.push(ask(url));
+        requests.push(query(url));
     }
-    join_all(questions).await.into_iter().flatten().collect()
+    join_all(requests).await.into_iter().flatten().collect()
 }
 
 fn observe(
@@ -465,8 +467,7 @@ fn matched(status: &raft::Status, id: u64) -> Index {
     status.peers.iter().find(|peer| peer.id.0 == id).map_or(Index(0), |peer| peer.matched)
 }
 
-/// Takes the next step of the repair in the log, and ends alarms whose cause is gone, if `leader` leads. Call it every second
-/// or two. Returns true if a repair is in progress.
+/// Performs the next step of the unfinished repair, and clears alarms whose cause is gone, if `leader` leads. Call it every second or two. Returns true if a repair is in progress.
 pub async fn continue_repairs(leader: &impl RepairHost) -> bool {
     if !leader.raft().is_leader()
         || leader.cluster().unfinished_repair().is_none() && blocked(leader).is_empty()
@@ -498,7 +499,7 @@ pub async fn continue_repairs(leader: &impl RepairHost) -> bool {
         }
         Some(successor) => {
             memory.waiting.remove(&id);
-            // It publishes its name only after it has compared its data with those of the others.
+            // The successor publishes its name, and so counts as started, only after it has compared its data with the others'.
             if successor.has_started() && has_caught_up(matched(&status, id).0, status.stable.0) {
                 // The next call retries it.
                 let _ = promote_as_leader(leader, id).await;
@@ -508,7 +509,7 @@ pub async fn continue_repairs(leader: &impl RepairHost) -> bool {
     true
 }
 
-/// Ends the alarm for members that are gone, or that run and are not damaged.
+/// Clears the alarm `REPAIR_BLOCKED` for members that are gone, or that run and are not damaged.
 async fn end_alarms(leader: &impl RepairHost) {
     for id in blocked(leader) {
         let cluster = leader.cluster();

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use http::StatusCode;
 use peer::client::{self, ClientError};
 
-use super::bootstrap::{Applicant, Decision, Known, Probe, decide};
+use super::bootstrap::{Applicant, Decision, ClusterInfo, Probe, decide};
 use super::leader::{JoinRequest, JoinRequestError};
 use super::repair::{Grant, RepairError, RepairRequest};
 use crate::calls::members::PROBE_TIMEOUT;
@@ -17,7 +17,7 @@ use crate::calls::{self, Signing, Transport, members};
 /// The interval at which the addresses are probed.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Asks who is at an address.
+/// Probes what runs at an address.
 pub async fn probe(network: &impl Transport, url: &str) -> Probe {
     match network.send(url, client::get(members::MEMBERS), Signing::Unsigned, PROBE_TIMEOUT).await {
         Ok(response) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
@@ -33,22 +33,20 @@ pub async fn probe(network: &impl Transport, url: &str) -> Probe {
 /// The cluster of a machine that had no data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClusterToJoin {
-    /// None yet: the machine bootstraps it together with the others. The names of all founders, in the order of their
-    /// addresses.
+    /// No cluster exists yet, and the machine bootstraps it together with the others. The value has the names of all initial members, in the order of their addresses.
     Bootstrap(Vec<String>),
-    /// It exists, and has added this machine as a learner.
+    /// The cluster exists, and has added this machine as a learner.
     Joined {
         /// The machine's peer URLs.
         peer_urls: Vec<String>,
         /// All members.
         members: Vec<Member>,
     },
-    /// It has moved from these machines to the members at these peer URLs.
+    /// The cluster has moved from these machines to the members at these peer URLs.
     Moved(Vec<String>),
 }
 
-/// Probes the addresses of `--join`, for as long as it takes to find or bootstrap the cluster. `cluster_id` is that of the
-/// cluster that the founders would bootstrap. `peer_urls` are for a machine that is at none of the addresses.
+/// Probes the addresses of `--join` until the cluster is found or can be bootstrapped. `cluster_id` is the ID of the cluster that the initial members would bootstrap. `peer_urls` are used if this machine is at none of the addresses.
 pub async fn find_cluster(
     applicant: &Applicant,
     cluster_id: u64,
@@ -86,7 +84,7 @@ pub async fn find_cluster(
     }
 }
 
-/// Asks the leader of the cluster `cluster_id` once for a repair. `addresses` are peer URLs of members, which name the others.
+/// Requests a repair once from the leader of the cluster `cluster_id`. `addresses` are peer URLs of members, whose member lists lead to the other members.
 ///
 /// # Errors
 /// The repair is not granted. Without a leader that is [`RepairError::Blocked`].
@@ -98,15 +96,15 @@ pub async fn request_repair(
 ) -> Result<Grant, RepairError> {
     let (mut probed, mut members) = (Vec::new(), Vec::new());
     let mut next = addresses.to_vec();
-    // The given addresses, then those that were added since.
+    // The first round probes the given addresses, and the second those that only the responses name.
     for _ in 0..2 {
         let probes = join_all(next.iter().map(|url| probe(network, url))).await;
         let mut named = Vec::new();
         for (url, probe) in next.iter().zip(&probes) {
             // Another cluster may have the address by now.
-            if let Some(known) = probe.member().filter(|known| known.cluster_id == cluster_id) {
+            if let Some(cluster_info) = probe.member().filter(|cluster_info| cluster_info.cluster_id == cluster_id) {
                 members.push(url.clone());
-                named.extend(known.members.iter().flat_map(|member| member.peer_urls.iter().cloned()));
+                named.extend(cluster_info.members.iter().flat_map(|member| member.peer_urls.iter().cloned()));
             }
         }
         probed.append(&mut next);
@@ -127,7 +125,7 @@ pub async fn request_repair(
     Err(RepairError::Blocked(refusal.unwrap_or(reason)))
 }
 
-/// Asks one member after the other for admission, until the leader grants it; the members then.
+/// Requests admission from one member after the other, until the leader grants it. Returns the member list.
 async fn join(
     applicant: &Applicant,
     peer_urls: &[String],
@@ -140,10 +138,10 @@ async fn join(
         process: applicant.process,
     };
     let mut urls: Vec<&String> = Vec::new();
-    for (address, Known { members, .. }) in
+    for (address, ClusterInfo { members, .. }) in
         applicant.addresses.iter().zip(probes).filter_map(|(address, probe)| Some((address, probe.member()?)))
     {
-        // A restored member may not have told the cluster its address yet.
+        // The probed address is tried too, since a restored member may not have published it yet.
         urls.push(address);
         urls.extend(members.iter().flat_map(|member| &member.peer_urls));
     }
@@ -154,7 +152,7 @@ async fn join(
         match calls::join::request(network, url, &request).await {
             None => {}
             Some(Ok(members)) => return Ok(members),
-            // Only the leader can say more.
+            // A refusal from the leader is more informative, and replaces this reason.
             Some(Err(JoinRequestError::NotLeader)) => {
                 reason.get_or_insert_with(|| "the cluster has no leader now".to_owned());
             }

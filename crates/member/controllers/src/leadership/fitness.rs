@@ -1,11 +1,11 @@
-//! Measures the waits of this member at each tick, and reports their consequences, which `engine` decides.
+//! At each tick, measures for how long this member has been blocked by its disks, its runtimes or the network. `engine` derives the consequences, such as declining the leadership, and this module logs and publishes them.
 
 use engine::{Stall, Waits};
 
 use crate::MembershipHost;
 use crate::waits::{self, Work};
 
-/// Election timeouts after which it is logged that no peer can connect. A slow name server delays them for less.
+/// The number of election timeouts after which a warning is logged that no peer can connect. A slow name server delays connections for less.
 const UNREACHABLE_WARNING: u64 = 15;
 
 /// The state of the checks, which the clock thread owns.
@@ -16,7 +16,7 @@ pub(crate) struct Fitness {
     database_hangs: bool,
 }
 
-/// The commit of the database that is in progress, and the ticks for which it has been.
+/// The database commit that is in progress, and the number of ticks that it has lasted.
 #[derive(Default)]
 struct CommitWait {
     commit: Option<u64>,
@@ -40,7 +40,7 @@ impl Fitness {
             database: self.commit.tick(backend.commit_in_progress()),
             unreachable: self.check_reachability(host),
             is_buffer_full: !backend.has_room(),
-            is_outvoted: host.phases().comparisons.is_outvoted(),
+            differs_from_majority: host.phases().comparisons.is_diverged(),
             ..Waits::default()
         });
         let Stall { wal_hangs, database_hangs, refuses, .. } = stall(host);
@@ -64,8 +64,7 @@ impl Fitness {
         waits::report(host, Work::Apply, cause.as_ref().map(|cause| cause as _));
     }
 
-    /// A member with a stale peer URL works through the connections that it opens itself. But followers could not forward
-    /// lease renewals to it, so it must not lead. Returns the ticks for which that has been so.
+    /// Returns the number of ticks for which no peer could connect to this member. A member with a stale peer URL works through the connections that it opens itself. But followers could not forward lease renewals to it, so it must not lead.
     fn check_reachability(&mut self, host: &impl MembershipHost) -> u64 {
         let limit = host.settings().election_ticks();
         let before = self.unreachable_ticks;
@@ -83,12 +82,12 @@ impl Fitness {
     }
 }
 
-/// The consequences of this member's waits. That of the WAL is measured now.
+/// The consequences of the times for which this member has been blocked. The wait for the WAL is measured now, and the others at the last tick.
 pub fn stall(host: &impl MembershipHost) -> Stall {
     let settings = host.settings();
     let timeouts = host.leadership().wal_wait.waits(host.now()).div_duration_f64(settings.election_timeout);
     let wal = (timeouts * settings.election_ticks() as f64) as u64;
-    host.engine().judge(Waits { wal, ..host.raft().waits() })
+    host.engine().consequences(Waits { wal, ..host.raft().waits() })
 }
 
 #[cfg(test)]

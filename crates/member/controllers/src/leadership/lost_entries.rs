@@ -28,16 +28,16 @@ const DIVERGED: &str = "this member has committed log entries that conflict with
 /// The reason why a member cannot recover its lost entries.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum RecoveryFailure {
-    /// Its committed entries conflict with the leader's log.
+    /// The member's committed entries conflict with the leader's log.
     #[error("{DIVERGED}")]
     Diverged,
-    /// The leader does not resend them.
+    /// The leader does not resend the lost entries.
     #[error(
         "{LOST}. The leader is an etcd member, and does not resend them. Move the leadership to another \
          member and start this one again, or remove it and add it with an empty data directory"
     )]
     NotResent,
-    /// The file cannot be written.
+    /// The file `lost-entries` cannot be written.
     #[error(
         "{LOST}. The member cannot record this loss on its disk: {0}. Remove the member and add it with an \
          empty data directory"
@@ -54,8 +54,7 @@ pub(crate) fn resume(state: &MemberState, node: &mut Node) {
     }
 }
 
-/// Records a change of Raft's recovery. This blocks Raft for a sync, which delays nothing at the start of a recovery, and
-/// happens once at its end.
+/// Stores a change of Raft's recovery state. This blocks Raft for a sync, which delays nothing at the start of a recovery, and happens once at its end.
 pub fn record(dir: &DataDir, leader_state: &LeaderState, recovery: Option<Recovery>) {
     let recorded = dir.update(|state| state.distrust.has_lost_entries = recovery.is_some());
     let failure = match (recovery, recorded) {

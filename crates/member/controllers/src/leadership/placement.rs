@@ -1,8 +1,7 @@
 //! Moves the leadership to the member that reaches the most voters, and its quorum fastest. A leader without the key of the
 //! backups moves it to a member that has the key.
 //!
-//! The leader surveys the voters, and gives their [`ranking`](super::ranking) to Raft, which chooses every successor by it: at a stop
-//! or a removal, for a stalled disk or damaged data, and for the moves that this module starts.
+//! The leader *polls* the voters for their measurements, and gives their [`ranking`](super::ranking) to Raft. Raft chooses every successor by that ranking: at a stop or a removal, for a stalled disk or damaged data, and for the transfers that this module starts.
 
 use std::time::Duration;
 
@@ -13,16 +12,16 @@ use peer::Quality;
 use raft::{FlowKind, NodeId};
 use tokio::sync::Notify;
 
-use super::ranking::{Escapes, Gains, INTERVAL, Patience, Report, Survey};
+use super::ranking::{Escapes, Gains, INTERVAL, Patience, Report, VoterPoll};
 use crate::calls::placement::{self, Appointment};
-use crate::capabilities::Obstacle;
+use crate::capabilities::CapabilityError;
 use crate::local::alarmed_members;
 use crate::{MembershipHost, RepairHost, membership};
 
 /// A member lags if it has not applied a committed entry after so many heartbeats.
 const LAG_HEARTBEATS: u32 = 5;
 
-/// The heartbeats for which a survey waits for a member behind a bad link.
+/// The number of heartbeat intervals for which a poll waits for a member behind a bad link.
 const BAD_LINK_HEARTBEATS: u32 = 3;
 
 /// The time after which a link that was bad counts as repaired.
@@ -33,19 +32,18 @@ const SYNC_SAMPLES: usize = 16;
 /// The inputs of the placement that other threads provide.
 #[derive(Default)]
 pub struct Placement {
-    /// The number of the WAL's syncs, and the times of the last ones.
+    /// The number of WAL syncs so far, and a ring buffer with the durations of the last ones.
     syncs: Mutex<(usize, [Option<Duration>; SYNC_SAMPLES])>,
-    /// From this member's predecessor.
+    /// The backoff state that the previous leader has sent.
     pub(crate) appointment: Mutex<Option<Appointment>>,
-    /// The voters that reached no quorum at the last survey, or lacked the key of the backups. As preferred leaders, they would have
-    /// to resign again.
+    /// The voters that reached no quorum at the last poll, or lacked the key of the backups. They are skipped as preferred leaders, since they would have to resign again.
     pub(super) cut_off: Mutex<Vec<u64>>,
-    /// Starts a survey at once.
+    /// Notified when a link is bad, which starts a poll at once.
     bad_link: Notify,
 }
 
 impl Placement {
-    /// Notes a sync of the WAL.
+    /// Records the duration of a WAL sync.
     pub fn synced(&self, took: Duration) {
         let (count, times) = &mut *self.syncs.lock();
         times[*count % SYNC_SAMPLES] = Some(took);
@@ -58,14 +56,14 @@ fn links(host: &impl MembershipHost) -> impl Iterator<Item = (u64, Quality)> {
     host.cluster().voters().into_iter().filter(|id| *id != host.id()).map(|id| (id, host.link_quality(id)))
 }
 
-/// Called at each tick of the clock thread, so that an idle leader needs no timer for its links.
+/// Starts a poll if this member leads and has a bad link. The clock thread calls it at each tick, so that an idle leader needs no timer for its links.
 pub(super) fn tick(host: &impl MembershipHost) {
     if links(host).map(|(_, quality)| quality).min() == Some(Quality::Bad) && host.raft().is_leader() {
         host.leadership().placement.bad_link.notify_waiters();
     }
 }
 
-/// This member's report. The leader also knows how far the members are that have gone down.
+/// This member's measurements. A leader also includes its last round-trip times to members that are down.
 pub(crate) fn report(host: &impl RepairHost) -> Report {
     let (raft, state, micros) = (host.raft(), host.leadership(), |time: Duration| time.as_micros() as u64);
     let is_serving = host.phases().published.is_set() && !host.phases().stopping.is_set();
@@ -86,19 +84,18 @@ pub(crate) fn report(host: &impl RepairHost) -> Report {
     }
 }
 
-/// Surveys the voters when this member becomes the leader, and then periodically. While a link is bad or a member is unfit, one survey
-/// follows the other.
+/// Polls the voters when this member becomes the leader, and then periodically. While a link is bad or a member is unfit, each poll follows the last one at once.
 pub(crate) async fn run(host: &impl RepairHost) {
     let mut leader = host.leadership().watch_leader();
-    let mut tenure = Tenure::default();
+    let mut term_state = TermState::default();
     loop {
         let leads = *leader.borrow_and_update() == host.id();
         if leads && !host.raft().is_alone() {
-            if tenure.term != host.raft().term() {
-                tenure = Tenure { term: host.raft().term(), syncs: tenure.syncs, ..Tenure::default() };
+            if term_state.term != host.raft().term() {
+                term_state = TermState { term: host.raft().term(), syncs: term_state.syncs, ..TermState::default() };
             }
-            tenure.review(host).await;
-            if tenure.is_alert {
+            term_state.review(host).await;
+            if term_state.is_alert {
                 continue;
             }
         }
@@ -110,41 +107,42 @@ pub(crate) async fn run(host: &impl RepairHost) {
     }
 }
 
-/// What a leader keeps between the surveys of a term.
+/// What a leader keeps between the polls of one term.
 #[derive(Default)]
-struct Tenure {
+struct TermState {
     term: u64,
-    /// The number of the interval of the last regular survey, and the WAL's syncs until then.
+    /// The number of the [`INTERVAL`] in which the last regular poll ran. `syncs` is the count of WAL syncs at that time.
     interval: Option<u64>,
     syncs: usize,
     gains: Gains,
     escapes: Escapes,
+    /// True while a link is bad or a member is unfit, so that the next poll follows at once.
     is_alert: bool,
-    /// The bad links that the leader has had throughout its term. An operator who chose it has accepted those.
+    /// The number of bad links that the leader has had throughout its term. An operator who chose this leader has accepted them.
     accepted_faults: usize,
-    /// When it last had as many. A fault may come and go.
+    /// When the leader last had at least `accepted_faults` bad links. A link may fail intermittently.
     accepted_at: Duration,
-    /// The end of the log at the last survey.
+    /// The last index of the log at the last poll.
     last_index: u64,
-    /// The consecutive regular surveys in which another voter had the key of the backups, and this one did not.
-    surveys_without_key: u64,
+    /// The number of consecutive regular polls in which another voter had the key of the backups, and this member did not.
+    polls_without_key: u64,
 }
 
-impl Tenure {
+impl TermState {
     async fn review(&mut self, host: &impl RepairHost) {
-        let (survey, is_mixed) = self.survey(host).await;
-        let ranking: Vec<NodeId> = survey.ranking().into_iter().map(NodeId).collect();
+        let (poll, is_mixed) = self.poll(host).await;
+        let ranking: Vec<NodeId> = poll.ranking().into_iter().map(NodeId).collect();
         host.engine().inbox().call(move |raft| raft.rank_successors(&ranking));
 
-        let faults = survey.voters.len() - survey.reach(host.id(), Quality::Doubtful);
-        self.is_alert = faults > 0 || survey.reports.values().any(|report| !report.is_fit);
+        let faults = poll.voters.len() - poll.reach(host.id(), Quality::Uncertain);
+        self.is_alert = faults > 0 || poll.reports.values().any(|report| !report.is_fit);
         if !host.settings().preferred_leaders.is_empty() {
             let is_cut_off =
-                |id: &u64| !is_mixed && !survey.reports.contains_key(id) || !survey.reaches_quorum(*id);
+                |id: &u64| !is_mixed && !poll.reports.contains_key(id) || !poll.reaches_quorum(*id);
             let cut_off: Vec<u64> =
-                survey.voters.iter().copied().filter(|id| *id != host.id()).filter(is_cut_off).collect();
+                poll.voters.iter().copied().filter(|id| *id != host.id()).filter(is_cut_off).collect();
             self.is_alert |= !cut_off.is_empty();
-            let without_key = survey.voters.iter().copied().filter(|id| survey.lacks_key(*id));
+            let without_key = poll.voters.iter().copied().filter(|id| poll.lacks_key(*id));
             *host.leadership().placement.cut_off.lock() = cut_off.into_iter().chain(without_key).collect();
         }
         let appointment = host.leadership().placement.appointment.lock().take_if(|one| one.term == self.term);
@@ -158,39 +156,39 @@ impl Tenure {
         if faults >= self.accepted_faults {
             self.accepted_at = host.now();
         }
-        let better = self.escapes.add(&survey, host.now());
-        self.leave_bad_link(host, &survey, better, faults).await;
+        let better = self.escapes.add(&poll, host.now());
+        self.leave_bad_link(host, &poll, better, faults).await;
 
         let interval = host.now().as_secs() / INTERVAL.as_secs();
         if self.interval.replace(interval) != Some(interval) {
             (self.syncs, _) = *host.leadership().placement.syncs.lock();
-            let faster = self.gains.add(&survey);
-            self.surveys_without_key =
-                if survey.lacks_key(host.id()) { self.surveys_without_key + 1 } else { 0 };
+            let faster = self.gains.add(&poll);
+            self.polls_without_key =
+                if poll.lacks_key(host.id()) { self.polls_without_key + 1 } else { 0 };
             // Writes wait during a transfer, so the attempts back off.
-            if self.surveys_without_key > 1 && self.surveys_without_key.is_power_of_two() {
-                move_to_key_holder(host, &survey).await;
+            if self.polls_without_key > 1 && self.polls_without_key.is_power_of_two() {
+                move_to_key_holder(host, &poll).await;
             } else if !faster.is_empty() && !is_mixed && self.may_move(host) {
-                // A member of etcd would not have said that the operator chose this leader.
-                self.move_to_faster(host, &survey, faster).await;
+                // This transfer needs a cluster without etcd members, since such a member would not have reported that the operator chose this leader.
+                self.move_to_faster(host, &poll, faster).await;
             }
         }
     }
 
-    /// Transfers the leadership over a good link. A leader that commits nothing, because it has no such link to a quorum, resigns.
+    /// Transfers the leadership to one of the `better` connected members, over a good link. A leader that commits nothing, because it has no good links to a quorum, resigns.
     async fn leave_bad_link(
         &mut self,
         host: &impl RepairHost,
-        survey: &Survey,
+        poll: &VoterPoll,
         mut better: Vec<u64>,
         faults: usize,
     ) {
         let status = host.raft_status();
         let is_stuck = status.hard_state.commit.0 < std::mem::replace(&mut self.last_index, status.last.0)
-            && !survey.reaches_quorum(host.id());
+            && !poll.reaches_quorum(host.id());
         let is_chosen = self.gains.patience == Patience::UNLIMITED;
         let may_move = !(is_chosen && faults <= self.accepted_faults) && self.may_move(host);
-        better.retain(|id| is_stuck || may_move && survey.link(host.id(), *id) == Quality::Good);
+        better.retain(|id| is_stuck || may_move && poll.link(host.id(), *id) == Quality::Good);
         let Some(to) = successor(host, better).filter(|_| host.settings().leader_placement) else { return };
         tracing::warn!(
             "local-member-id" = format!("{:x}", host.id()),
@@ -202,20 +200,20 @@ impl Tenure {
             host.engine().inbox().call(move |raft| raft.resign(NodeId(to)));
         }
         match membership::transfer(host, to).await {
-            // The successor may be distant, and returns the leadership soon after the link has healed.
+            // The successor may be distant, so it gets the shortest delay, and returns the leadership soon after the link has healed.
             Ok(()) => placement::appoint(host, to, Patience::FIRST, self.escapes.count).await,
             Err(error) => tracing::warn!(%error, "leadership transfer failed"),
         }
     }
 
-    async fn move_to_faster(&mut self, host: &impl RepairHost, survey: &Survey, faster: Vec<u64>) {
+    async fn move_to_faster(&mut self, host: &impl RepairHost, poll: &VoterPoll, faster: Vec<u64>) {
         let Some(to) = successor(host, faster) else { return };
         tracing::info!(
             "local-member-id" = format!("{:x}", host.id()),
             "transferee-member-id" = format!("{to:x}"),
-            "local-commit-time" = ?survey.commit_time(host.id()).unwrap_or_default(),
-            "local-sync-time" = ?Duration::from_micros(survey.reports[&host.id()].sync),
-            "transferee-commit-time" = ?survey.commit_time(to).unwrap_or_default(),
+            "local-commit-time" = ?poll.commit_time(host.id()).unwrap_or_default(),
+            "local-sync-time" = ?Duration::from_micros(poll.reports[&host.id()].sync),
+            "transferee-commit-time" = ?poll.commit_time(to).unwrap_or_default(),
             "moving the leadership to a member that reaches a quorum faster"
         );
         match membership::transfer(host, to).await {
@@ -229,9 +227,9 @@ impl Tenure {
         }
     }
 
-    /// Also returns whether a voter runs etcd, or a release that sends no reports.
-    async fn survey(&self, host: &impl RepairHost) -> (Survey, bool) {
-        // The check for lag costs a wake-up, and only a move needs it.
+    /// Collects the reports of all connected voters. Also returns whether a voter runs etcd, or a release that sends no reports.
+    async fn poll(&self, host: &impl RepairHost) -> (VoterPoll, bool) {
+        // The check for lag costs a wake-up, so it runs only when a transfer is likely.
         let mut committed = 0;
         if self.is_alert || !self.gains.is_empty() {
             committed = host.raft().committed();
@@ -242,14 +240,14 @@ impl Tenure {
         connected.retain(|id| membership::uptime(host, *id).is_some());
         let others = connected.iter().filter(|id| **id != leader).filter_map(|id| cluster.members.get(id));
         let responses = join_all(others.map(|other| request(host, other))).await;
-        let is_mixed = responses.iter().any(|response| matches!(response, Err(Obstacle::TooOld(_))));
+        let is_mixed = responses.iter().any(|response| matches!(response, Err(CapabilityError::RunsEtcd(_))));
         let reports = responses.into_iter().flatten().chain([report(host)]);
         let reports =
             reports.map(|one| (one.member, Report { is_fit: one.is_fit && one.applied >= committed, ..one }));
         let (syncs, _) = *host.leadership().placement.syncs.lock();
         let is_idle = self.syncs == syncs;
         (
-            Survey { leader, voters: cluster.voters(), connected, reports: reports.collect(), is_idle },
+            VoterPoll { leader, voters: cluster.voters(), connected, reports: reports.collect(), is_idle },
             is_mixed,
         )
     }
@@ -259,14 +257,14 @@ impl Tenure {
         settings.leader_placement
             && !settings.preferred_leaders.iter().any(|name| name.trim() == settings.name)
             && (status.hard_state.term.0, status.transferee) == (self.term, None)
-            // The next leader would have to send it again.
+            // No snapshot may be in transit, since the next leader would have to send it again.
             && status.peers.iter().all(|peer| peer.flow != FlowKind::Snapshot)
     }
 }
 
-/// Lets the backups go on, whichever leader the operator or the latencies would choose.
-async fn move_to_key_holder(host: &impl RepairHost, survey: &Survey) {
-    let holders = survey.key_holders().filter(|id| survey.link(host.id(), *id) >= Quality::Doubtful);
+/// Transfers the leadership to a voter with the key of the backups, so that backups continue. This overrides the operator's choice and the latencies.
+async fn move_to_key_holder(host: &impl RepairHost, poll: &VoterPoll) {
+    let holders = poll.key_holders().filter(|id| poll.link(host.id(), *id) >= Quality::Uncertain);
     let Some(to) = successor(host, holders.collect()).filter(|_| !planted::is("leader-without-key-stays"))
     else {
         return;
@@ -286,12 +284,12 @@ fn successor(host: &impl MembershipHost, candidates: Vec<u64>) -> Option<u64> {
 }
 
 /// Asks a member for its report, without waiting long for one behind a bad link.
-async fn request(host: &impl MembershipHost, other: &apply::Member) -> Result<Report, Obstacle> {
+async fn request(host: &impl MembershipHost, other: &apply::Member) -> Result<Report, CapabilityError> {
     let give_up = async {
         loop {
             host.sleep(BAD_LINK_HEARTBEATS * host.settings().heartbeat).await;
             if host.link_quality(other.id) <= Quality::Unsteady {
-                return Err(Obstacle::Silent(other.name.clone()));
+                return Err(CapabilityError::Silent(other.name.clone()));
             }
         }
     };

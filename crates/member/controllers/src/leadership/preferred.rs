@@ -1,4 +1,4 @@
-//! `--preferred-leaders`: translates the names to ids for raft, without those that a leader knows to be cut off.
+//! `--preferred-leaders`: translates the names to member IDs for Raft. A leader leaves out the members that it knows to be cut off.
 
 use apply::Cluster;
 use raft::NodeId;
@@ -30,7 +30,7 @@ impl PreferredLeaders {
         if std::mem::replace(&mut self.ids, ids.clone()) != ids {
             host.engine().inbox().call(move |raft| raft.prefer_leaders(&ids));
         }
-        // Before that, the member list may be incomplete.
+        // Until this member has published itself, its member list may be incomplete.
         if host.phases().published.is_set() {
             let is_unknown = |name: &&String| ids_of(&cluster, name).next().is_none();
             let unknown: Vec<String> = names.iter().filter(is_unknown).cloned().collect();
@@ -45,7 +45,7 @@ impl PreferredLeaders {
     }
 }
 
-/// A member that has not started yet has an empty name.
+/// The IDs of the members with this name. An empty name matches none, since members that have not started have that name.
 fn ids_of<'a>(cluster: &'a Cluster, name: &'a str) -> impl Iterator<Item = NodeId> + 'a {
     let named = cluster.members.values().filter(move |member| !name.is_empty() && member.name == name.trim());
     named.map(|member| NodeId(member.id))

@@ -1,5 +1,6 @@
-//! Ranks the voters by the number of voters that they reach, and then by the time in which they would commit a write. Decides when a
-//! gain is worth a move. A voter that lacks the key of the backups comes after those that have it, and is never worth one.
+//! Ranks the voters as leaders: first by the number of voters that they reach, and then by the time in which they would commit a write. A voter that lacks the key of the backups comes after those that have it, and never gets the leadership for its latency.
+//!
+//! The leader polls the voters for their [`Report`]s. A member has a *gain* if it would be a better leader than the present one, and a *move* is a leadership transfer for that reason. [`Gains`] decides on moves to a faster member, and [`Escapes`] on moves away from a bad link.
 //!
 //! All times are the shortest of several samples, so queues and a busy CPU hardly count. A link has one time for both of its ends,
 //! so every leader computes the same ranking.
@@ -14,26 +15,26 @@ use raft::quorum::majority;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 
-/// The time between two regular surveys.
+/// The time between two regular polls.
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
 
-/// A gain is large if it is half of the commit time, and at least this.
+/// A gain is large if it is at least half of the leader's commit time, and at least this long.
 const MIN_GAIN: Duration = Duration::from_millis(10);
 
-/// The surveys of a day.
+/// The number of regular polls in a day.
 const DAY: u64 = 86_400 / INTERVAL.as_secs();
 
 /// What a voter has measured. Times are in microseconds.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(crate) member: u64,
-    /// False while it starts, stops, is damaged or declines the leadership.
+    /// False while the voter starts, stops, is damaged or declines the leadership.
     pub(crate) is_fit: bool,
     pub(crate) applied: u64,
     pub(crate) sync: u64,
     pub(crate) round_trips: BTreeMap<u64, u64>,
     pub(crate) links: BTreeMap<u64, Quality>,
-    /// Its flags for backups, if it reports them.
+    /// The voter's flags for backups, if it reports them.
     #[serde(default)]
     pub(crate) backups: Option<Protection>,
 }
@@ -44,25 +45,25 @@ impl Report {
     }
 }
 
-/// What a leader knows of the voters, itself included.
+/// The result of one poll: what a leader knows about the voters, itself included.
 #[derive(Debug, Default)]
-pub(super) struct Survey {
+pub(super) struct VoterPoll {
     pub(super) leader: u64,
     pub(super) voters: Vec<u64>,
     pub(super) connected: Vec<u64>,
     pub(super) reports: BTreeMap<u64, Report>,
-    /// True if the leader has not synced since the last survey. A few slow syncs before a calm must not count as lasting.
+    /// True if the leader has not synced since the last poll. Its sync time is then ignored, so that a few slow syncs before an idle period do not count as lasting.
     pub(super) is_idle: bool,
 }
 
-impl Survey {
-    /// The voters, best first. One that is down keeps its place, because it may be back when a successor is needed.
+impl VoterPoll {
+    /// The voters, best first. A voter that is down keeps its place, because it may be back when a successor is needed.
     pub(super) fn ranking(&self) -> Vec<u64> {
         let mut voters = self.voters.clone();
         voters.sort_by_key(|id| {
             let is_unfit = self.reports.get(id).is_some_and(|report| !report.is_fit);
             let reach =
-                self.reach(if self.connected.contains(id) { *id } else { self.leader }, Quality::Doubtful);
+                self.reach(if self.connected.contains(id) { *id } else { self.leader }, Quality::Uncertain);
             (is_unfit, self.lacks_key(*id), Reverse(reach), self.commit_time(*id).unwrap_or(Duration::MAX))
         });
         voters
@@ -74,7 +75,7 @@ impl Survey {
             self.reports.values().filter(|report| report.is_fit && report.has_key_file() == Some(true));
         holders
             .map(|report| report.member)
-            .filter(|id| self.reach(*id, Quality::Doubtful) >= majority(self.voters.len()))
+            .filter(|id| self.reach(*id, Quality::Uncertain) >= majority(self.voters.len()))
     }
 
     /// Whether backups might stop under `id`, and would go on under another voter.
@@ -83,13 +84,13 @@ impl Survey {
             && self.key_holders().next().is_some()
     }
 
-    /// The worse of the verdicts at both ends of a link.
+    /// The quality of the link between two voters: the worse of the ratings from its two ends.
     pub(super) fn link(&self, one: u64, other: u64) -> Quality {
         let judged = |from, to| self.reports.get(&from)?.links.get(&to).copied();
-        judged(one, other).into_iter().chain(judged(other, one)).min().unwrap_or(Quality::Doubtful)
+        judged(one, other).into_iter().chain(judged(other, one)).min().unwrap_or(Quality::Uncertain)
     }
 
-    /// The voters that `id` reaches at least so well, itself included.
+    /// The number of voters that `id` reaches with at least the quality `least`, itself included.
     pub(super) fn reach(&self, id: u64, least: Quality) -> usize {
         self.voters.iter().filter(|other| **other == id || self.link(id, **other) >= least).count()
     }
@@ -98,14 +99,13 @@ impl Survey {
         self.reach(id, Quality::Unsteady) >= majority(self.voters.len())
     }
 
-    /// The members that certainly reach a quorum, and more voters than the leader. A fault of a follower affects all links to it alike,
-    /// and so gives nobody a gain.
+    /// The members that certainly reach a quorum, and more voters than the leader. A fault of a follower affects all links to it alike, and so gives no member a gain.
     pub(super) fn better_connected(&self) -> Vec<u64> {
         let needed = majority(self.voters.len()).max(self.reach(self.leader, Quality::Unsteady) + 1);
         let fit = self.reports.values().filter(|report| report.is_fit).map(|report| report.member);
         let fit = fit.filter(|id| !self.lacks_key(*id));
-        // A leader without a quorum has little to lose.
-        let least = if self.reaches_quorum(self.leader) { Quality::Good } else { Quality::Doubtful };
+        // A leader without a quorum has little to lose, so links of uncertain quality count too.
+        let least = if self.reaches_quorum(self.leader) { Quality::Good } else { Quality::Uncertain };
         fit.filter(|id| self.reach(*id, least) >= needed).collect()
     }
 
@@ -124,19 +124,19 @@ impl Survey {
         measured(one, other).into_iter().chain(measured(other, one)).min()
     }
 
-    /// A disk without a report counts as the slowest one.
+    /// The sync time of the voter `id`, in microseconds. A voter without a report counts as having the slowest disk.
     fn sync(&self, id: u64) -> u64 {
         let slowest = || self.reports.values().max_by_key(|report| report.sync);
         self.reports.get(&id).or_else(slowest).map_or(0, |report| report.sync)
     }
 
     fn has_large_gain(&self, id: u64) -> bool {
-        let loses_nobody = [Quality::Doubtful, Quality::Good]
+        let loses_nobody = [Quality::Uncertain, Quality::Good]
             .iter()
             .all(|least| self.reach(id, *least) >= self.reach(self.leader, *least));
         loses_nobody
             && !self.lacks_key(id)
-            && self.link(self.leader, id) >= Quality::Doubtful
+            && self.link(self.leader, id) >= Quality::Uncertain
             && self.is_much_faster(id, self.leader)
     }
 
@@ -146,31 +146,30 @@ impl Survey {
     }
 }
 
-/// The number of consecutive surveys that must show a large gain before a leader moves.
+/// The number of consecutive polls that must show a large gain before a leader transfers the leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Patience(u64);
 
 impl Patience {
-    /// That of a leader which an election or a stop has chosen: 20 seconds.
+    /// The patience of a leader that an election or a stop has chosen: 20 seconds.
     pub(super) const FIRST: Patience = Patience(5);
-    /// That of a leader which the operator has chosen.
+    /// The patience of a leader that the operator has chosen, which never moves for latency.
     pub(crate) const UNLIMITED: Patience = Patience(u64::MAX);
 
-    /// That of the next leader: ten minutes, four hours, four days. A leader cannot tell whether its machine has become slow, or
-    /// whether leading would saturate any member's link or disk. In the second case this ends the moves.
+    /// The patience of the next leader, which grows with each move: ten minutes, four hours, four days. A leader cannot know whether its machine has become slow, or whether leading would saturate any member's link or disk. In the second case, the growth stops the moves.
     pub(super) fn after_move(self) -> Patience {
         Patience(self.0.saturating_mul(24))
     }
 }
 
-/// The large gains that the surveys of one term have shown.
+/// The large gains in latency that the polls of one term have shown.
 #[derive(Debug, SmartDefault)]
 pub(super) struct Gains {
     #[default(Patience::FIRST)]
     pub(super) patience: Patience,
-    /// The number of consecutive surveys with a gain, by member.
+    /// The number of consecutive polls with a gain, by member.
     streaks: BTreeMap<u64, u64>,
-    /// The number of consecutive surveys without any.
+    /// The number of consecutive polls without a gain for any member.
     calm: u64,
 }
 
@@ -179,16 +178,16 @@ impl Gains {
         self.streaks.is_empty()
     }
 
-    /// Adds a survey. Returns the members whose gain has lasted.
-    pub(super) fn add(&mut self, survey: &Survey) -> Vec<u64> {
+    /// Adds the result of a poll. Returns the members whose gain has lasted long enough for a move.
+    pub(super) fn add(&mut self, poll: &VoterPoll) -> Vec<u64> {
         let faster =
-            survey.reports.iter().filter(|(id, report)| report.is_fit && survey.has_large_gain(**id));
+            poll.reports.iter().filter(|(id, report)| report.is_fit && poll.has_large_gain(**id));
         self.streaks = faster.map(|(id, _)| (*id, self.streaks.get(id).unwrap_or(&0) + 1)).collect();
         self.calm = if self.is_empty() { self.calm + 1 } else { 0 };
         if self.calm >= DAY && self.patience != Patience::UNLIMITED {
             self.patience = Patience::FIRST;
         }
-        self.streaks.iter().filter(|(_, surveys)| **surveys >= self.patience.0).map(|(id, _)| *id).collect()
+        self.streaks.iter().filter(|(_, polls)| **polls >= self.patience.0).map(|(id, _)| *id).collect()
     }
 
     /// Delays the next attempt after a failed one, during which writes had to wait.
@@ -197,14 +196,13 @@ impl Gains {
     }
 }
 
-/// Decides when a leader leaves a bad link.
+/// Decides when a leader with a bad link transfers the leadership to a better connected member.
 #[derive(Debug, Default)]
 pub(super) struct Escapes {
-    /// The recent moves and attempts, also those of earlier leaders. Each quadruples the wait for the next one, since the fault may
-    /// follow the leader.
+    /// The number of recent moves and attempts, also those of earlier leaders. Each quadruples the wait for the next one, since the fault may follow the leadership.
     pub(super) count: u32,
-    /// The surveys with a gain since the leader's links were last all good, and the time of the last one.
-    surveys: u64,
+    /// The number of polls with a gain since the leader's links were last all good. `last_gain` is the time of the last such poll.
+    polls: u64,
     last_gain: Option<Duration>,
 }
 
@@ -212,31 +210,31 @@ impl Escapes {
     /// The time without a gain after which earlier moves are forgotten.
     const CALM: Duration = Duration::from_secs(600);
 
-    /// The surveys before a move to a much slower member, so that a short cut does not slow all clients.
+    /// The number of polls before a move to a much slower member, so that a brief outage of a link does not slow all clients.
     const FOR_SLOWER: u64 = 4;
 
-    /// Adds a survey. Returns the better connected members, if the gain has lasted.
-    pub(super) fn add(&mut self, survey: &Survey, now: Duration) -> Vec<u64> {
-        let (better, last_gain) = (survey.better_connected(), self.last_gain.get_or_insert(now));
+    /// Adds the result of a poll. Returns the better connected members, if their gain has lasted long enough.
+    pub(super) fn add(&mut self, poll: &VoterPoll, now: Duration) -> Vec<u64> {
+        let (better, last_gain) = (poll.better_connected(), self.last_gain.get_or_insert(now));
         if now - *last_gain >= Self::CALM {
-            (self.count, self.surveys) = (0, 0);
+            (self.count, self.polls) = (0, 0);
         }
         if !better.is_empty() {
-            (self.surveys, *last_gain) = (self.surveys + 1, now);
-        } else if survey.reach(survey.leader, Quality::Good) == survey.voters.len() {
-            // A link that flaps is new, and so only doubtful, after each cut that has closed its connection.
-            self.surveys = 0;
+            (self.polls, *last_gain) = (self.polls + 1, now);
+        } else if poll.reach(poll.leader, Quality::Good) == poll.voters.len() {
+            // Only good links reset the count. A flapping link has a new connection after each outage, and so is only uncertain.
+            self.polls = 0;
         }
         let needed = |id: &u64| {
-            let is_slower = survey.reaches_quorum(survey.leader) && survey.is_much_faster(survey.leader, *id);
+            let is_slower = poll.reaches_quorum(poll.leader) && poll.is_much_faster(poll.leader, *id);
             4u64.saturating_pow(self.count).max(if is_slower { Self::FOR_SLOWER } else { 0 })
         };
-        better.into_iter().filter(|id| self.surveys > needed(id)).collect()
+        better.into_iter().filter(|id| self.polls > needed(id)).collect()
     }
 
-    /// Notes an attempt to move.
+    /// Records an attempt to move.
     pub(super) fn back_off(&mut self) {
-        (self.count, self.surveys) = (self.count.saturating_add(1), 0);
+        (self.count, self.polls) = (self.count.saturating_add(1), 0);
     }
 }
 

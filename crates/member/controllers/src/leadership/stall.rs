@@ -1,29 +1,27 @@
 //! Detects a disk that does not respond to the WAL.
 //!
-//! A blocked call cannot be cancelled, only watched: the log's thread notes when it begins to write and when it is
-//! done. A leader whose disk does not answer transfers its leadership (see `engine::Node`); this file is for operators
-//! and `/readyz`.
+//! A blocked write cannot be cancelled, only observed: the WAL thread records when it begins to write and when it is done. A leader whose disk does not respond transfers its leadership (see `engine::Node`). This file measures the wait, and logs it for the operator.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The time since which the log's thread waits for the disk. Times are since the member started.
+/// The time since which the WAL thread has waited for the disk. Times count from the start of the member.
 #[derive(Default)]
 pub struct WalWait {
-    /// In nanoseconds plus one; 0 while it does not wait.
+    /// The start of the wait, in nanoseconds plus one. 0 means that the thread is not waiting.
     since: AtomicU64,
-    /// True if this was logged.
+    /// Whether the current wait has been logged.
     is_reported: AtomicBool,
 }
 
 impl WalWait {
-    /// The log's thread begins to write.
+    /// Records that the WAL thread begins a write.
     pub fn begin(&self, now: Duration) {
         let now = u64::try_from(now.as_nanos()).unwrap_or(u64::MAX - 1);
         self.since.store(now + 1, Ordering::Relaxed);
     }
 
-    /// It is done.
+    /// Records that the write has returned.
     pub fn end(&self, now: Duration) {
         let waited = self.waits(now);
         self.since.store(0, Ordering::Relaxed);
@@ -32,7 +30,7 @@ impl WalWait {
         }
     }
 
-    /// For how long it has waited.
+    /// For how long the current write has lasted, or zero if there is none.
     pub fn waits(&self, now: Duration) -> Duration {
         match self.since.load(Ordering::Relaxed) {
             0 => Duration::ZERO,
@@ -40,7 +38,7 @@ impl WalWait {
         }
     }
 
-    /// Logs once that it has waited too long, if it `hangs`.
+    /// If `hangs` is true, logs once for the current write that the disk does not respond.
     pub(super) fn report(&self, now: Duration, hangs: bool) {
         let waited = self.waits(now);
         if hangs && !self.is_reported.swap(true, Ordering::Relaxed) {

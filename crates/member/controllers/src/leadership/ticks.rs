@@ -11,7 +11,7 @@ use crate::MembershipHost;
 /// The time after a start in which a member may shorten its first election timeout (etcd's number).
 const TICK_ADVANCE_WINDOW: Duration = Duration::from_secs(5);
 
-/// The ticks that are left of that timeout. A leader sends a heartbeat on a new connection within one.
+/// The number of ticks that are left of the shortened election timeout. A leader sends a heartbeat on a new connection within one tick.
 const REMAINING_TICKS: u64 = 3;
 
 /// The state of the thread that ticks. An idle member ticks as often as a busy one: every skipped heartbeat would shorten the
@@ -39,7 +39,7 @@ impl Ticker {
         (self.last + host.settings().heartbeat).saturating_sub(host.now())
     }
 
-    /// The tick of a replica, which ends the requests that a lost leader had.
+    /// The tick of a replica, which has no Raft. It fails the requests that were forwarded to a leader that is now lost.
     pub fn tick_without_raft(&mut self, host: &(impl MembershipHost + engine::Host)) {
         self.last = Clock::now(host);
         engine::tick(host, false);
@@ -58,15 +58,14 @@ impl Ticker {
     }
 }
 
-/// Shortens the first election timeout. A member that starts hears a leader within a heartbeat or two of being connected; if
-/// there is none, it need not wait. Returns true if this was done, or is not necessary.
+/// Shortens the first election timeout. A starting member receives a heartbeat within a tick or two of being connected, so if none arrives, there is no leader to wait for. Returns true if the timeout was shortened, or need not be.
 fn advance_clock(host: &impl MembershipHost) -> bool {
     if host.raft().leader() != 0 || host.raft().is_alone() || host.now() > TICK_ADVANCE_WINDOW {
         return true;
     }
     let is_reached = |id: &&u64| **id != host.id() && host.connected_for(**id).is_some();
     let reached = host.cluster().members.keys().filter(is_reached).count();
-    // At least two of them, as in etcd.
+    // As in etcd, at least two peers must be connected.
     if reached < 2 {
         return false;
     }

@@ -7,7 +7,7 @@ use raft::NodeId;
 
 use crate::MembershipHost;
 
-/// The interval at which a leader that is about to stop checks whether there is another one.
+/// The interval at which a leader that is about to stop checks whether its successor has been elected.
 const HAND_OVER_POLL: Duration = Duration::from_millis(2);
 
 /// Asks Raft to transfer the leadership. Raft gives up after an election timeout.
@@ -35,7 +35,7 @@ pub fn explain_timeout(host: &impl MembershipHost, since: Duration) -> Error {
 }
 
 /// Transfers the leadership before this member stops, so that the others need not wait for an election timeout. It lasts one
-/// election timeout at most. A follower declines the leadership instead: it would pass it to nobody, and write no last backup.
+/// election timeout at most. A follower declines the leadership instead, since it could neither pass it on nor write a last backup.
 pub async fn hand_over(host: &(impl MembershipHost + engine::Host)) {
     if host.raft().is_alone() {
         // This member will lead again, and continue with these lease times.
@@ -85,14 +85,12 @@ async fn transfer_to_successor(host: &impl MembershipHost) {
     );
 }
 
-/// The candidates for a transfer. Raft counts a member as heard until an election timeout after its last message, so it could
-/// choose one that has just stopped.
+/// The candidates for a transfer. Raft counts a member as active until an election timeout after its last message, so on its own it could choose a member that has just stopped.
 pub(crate) fn connected_voters(host: &impl MembershipHost) -> Vec<NodeId> {
     host.cluster().voters().into_iter().filter(|id| host.connected_for(*id).is_some()).map(NodeId).collect()
 }
 
-/// The reason why a request of `since` is late. `elected`: this member became leader soon after it, so it may have been
-/// lost with the leader before. `lost`: there is no connection to the leader or a quorum.
+/// The error for a request that was proposed at `since` and has timed out. `elected` is when this member became leader: if that was soon after `since`, the request may have been lost with the previous leader. `lost` is true if there is no connection to the leader or to a quorum.
 fn timeout_error(
     since: Duration,
     elected: Option<Duration>,

@@ -47,7 +47,7 @@ pub async fn enable(member: &impl LocalMember, target: &str) -> Result<String, D
     cluster_version(member)
 }
 
-/// Ends the downgrade, so that the cluster version rises again to that of its members. Returns the version at that moment.
+/// Cancels the downgrade, so that the cluster version rises again to that of its members. Returns the current cluster version.
 /// Without a downgrade it succeeds too, as in etcd 3.7.
 pub async fn cancel(member: &impl LocalMember) -> Result<String, DowngradeError> {
     member.linearize().await.map_err(DowngradeError::Failed)?;
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_target_is_the_version_right_below_and_there_is_one_downgrade_at_a_time() {
+    fn one_downgrade_by_one_minor_version_is_allowed() {
         let of = |text: &str| parse_target(text).unwrap();
         let current = Some(of("3.7"));
         assert_eq!(check(current, of("3.6"), false), Ok(()));

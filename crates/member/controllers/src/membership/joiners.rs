@@ -1,6 +1,6 @@
-//! This member as the leader that admits machines and promotes learners, for [`crate::joining`].
+//! Checks the permission and the flags for a machine's request to join, and for the promotion of learners. [`crate::joining`] then makes the decisions.
 
-use api::access::{self, Route, Verdict};
+use api::access::{self, Route, AccessDecision};
 use apply::Member;
 use bytes::Bytes;
 use http::Request;
@@ -15,24 +15,24 @@ pub(crate) async fn admit(
     host: &impl RepairHost,
     request: &Request<Bytes>,
 ) -> Result<Vec<Member>, JoinRequestError> {
-    let verdict = access::decide(Route::Join, peer::caller(request), crate::calls::policy(host));
+    let access_decision = access::decide(Route::Join, peer::caller(request), crate::calls::policy(host));
     let request: JoinRequest =
         apply::from_json(request.body()).ok_or_else(|| refused("the request is malformed"))?;
     let peer_urls = checked_urls(&request.peer_urls).ok_or_else(|| refused("the peer URLs are invalid"))?;
     if !host.raft().is_leader() && host.raft().leader() != 0 {
         return Err(JoinRequestError::NotLeader);
     }
-    let refusal = match verdict {
+    let refusal = match access_decision {
         _ if !host.settings().auto_replace => Some(
             "this cluster does not add machines automatically, because its members were started without \
              --join and --auto-replace, or with --auto-replace=false",
         ),
-        Verdict::Limit(reason) | Verdict::Refuse(reason) => Some(reason),
-        Verdict::Serve => None,
+        AccessDecision::Limit(reason) | AccessDecision::Refuse(reason) => Some(reason),
+        AccessDecision::Serve => None,
     };
     let request = JoinRequest { peer_urls, ..request };
     let Some(refusal) = refusal else {
-        // Before the machine's former member is removed.
+        // Checked here, so that the machine's former member is not removed for an addition that would fail.
         if is_leader_disputed(host) {
             return Err(ChangeError::Disputed.into());
         }
@@ -46,7 +46,7 @@ pub(crate) async fn admit(
     crate::joining::admit_expected(host, &request, &why).await
 }
 
-/// Gives learners their votes once they have caught up, while this member leads. Does nothing without `--auto-promote`.
+/// Promotes learners once they have caught up, while this member leads. Does nothing without `--auto-promote`.
 pub(crate) async fn promote_learners(host: &impl MembershipHost) {
     if host.settings().auto_promote {
         crate::joining::promote_learners(host).await;

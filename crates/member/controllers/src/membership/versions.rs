@@ -4,9 +4,7 @@
 //! first leader. It rises once the last member was upgraded, and falls only in a downgrade. Members older than the
 //! cluster's version may not take part.
 //!
-//! So no older etcd can join after a rise. A cluster that came from etcd keeps its version until the log says that no
-//! downgrade is wanted, which `cairn migrate finish` and `etcdctl downgrade cancel` write: until then its members can
-//! be replaced by the etcd that they were.
+//! So no older etcd can join after a rise. A cluster that came from etcd therefore keeps its version until the log records that no downgrade is wanted, which `cairn migrate finish` and `etcdctl downgrade cancel` write. Until then, its members can be rolled back to their former etcd.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,7 +22,7 @@ use crate::calls::versions::{self, Versions};
 /// The interval at which a leader checks whether the version can rise (etcd's number).
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
-/// The first version of a cluster whose members could not all be asked.
+/// The first version of a cluster if not all members have reported their versions.
 const LOWEST: Version = Version { major: 3, minor: 0 };
 
 /// The first version of clusters that began with Cairn. A lower one shows that the cluster came from etcd.
@@ -195,7 +193,7 @@ fn lowest(responses: &BTreeMap<u64, Option<Versions>>) -> Option<Version> {
 /// True if the version must not rise although all members support a later one.
 pub(crate) fn is_kept(cluster: &Cluster) -> bool {
     let version = Version::of(cluster);
-    // The lowest version means that the members could not all be asked.
+    // `LOWEST` is not kept, since it only means that not all members had reported their versions.
     version.is_some_and(|version| LOWEST < version && version < FIRST) && cluster.downgrade.is_none()
 }
 
@@ -259,7 +257,7 @@ pub async fn is_compatible(transport: &impl Transport, cluster: &Cluster, own: u
 
 fn compatible<'a>(others: impl Iterator<Item = Option<&'a Versions>>, is_downgrading: bool) -> bool {
     let own = Version::own();
-    // During a downgrade to this member's version, the cluster still has the one above it.
+    // During a downgrade to this member's version, the cluster still has the next higher version.
     let above = Version { minor: own.minor + 1, ..own };
     let known = if is_downgrading { above..=above } else { LOWEST..=own };
     let mut found = false;
@@ -341,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_does_not_answer_keeps_the_version() {
+    fn an_unresponsive_member_keeps_the_cluster_version_unchanged() {
         let responses = |text: &str| Some(Versions { etcdserver: text.to_owned(), ..Versions::default() });
         let all = BTreeMap::from([(1, responses("3.7.1")), (2, responses("3.5.1")), (3, responses("3.6.0"))]);
         assert_eq!(lowest(&all), Some(version("3.5")));

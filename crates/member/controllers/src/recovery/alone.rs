@@ -1,12 +1,10 @@
-//! Makes a member a cluster of its own, with everything that is in its log.
+//! Makes a member the only member of its cluster, with all entries of its log.
 //!
-//! All entries of the log count as committed: the log notes the commit index late, and nobody is left who could tell whether a client
-//! was answered. As in etcd, entries that remove all other members are appended as committed too.
+//! All entries of the log count as committed: the WAL records the commit index late, and no other member is left that knows whether a write was acknowledged. As in etcd, entries that remove all other members are appended as committed too.
 //!
-//! An alarm `CORRUPT` for a difference between members ends with their removal, unless it names this member.
+//! An alarm `CORRUPT` for a difference between members is cleared with their removal, unless it names this member.
 //!
-//! A repair does not stand in the way: a member that was removed for one becomes a member again, and the place that is kept
-//! for another member is given up.
+//! An unfinished repair is cancelled: if this member was removed for a repair, it becomes a member again, and a successor that is reserved for another member is dropped.
 
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
@@ -18,13 +16,12 @@ use prost::Message as _;
 use raft::{Entry, EntryKind, HardState, Index};
 
 use super::{apply_all, flush};
-use crate::DutySettings;
+use crate::ControllerSettings;
 use crate::startup::{StartupError, StoredMember};
 
-/// Applies all entries of a member, and appends those that make it the only one. If its cluster has an incarnation, `incarnation`
-/// replaces that.
+/// Applies all entries of a member, and appends the entries that make it the only member. If its cluster has an incarnation, `incarnation` replaces it.
 pub(super) fn alone(
-    settings: &DutySettings,
+    settings: &ControllerSettings,
     backend: &Backend,
     stored: &mut StoredMember,
     incarnation: u64,
@@ -33,7 +30,7 @@ pub(super) fn alone(
     let id = *id;
     let noted = recovered.hard_state.commit;
     let known = noted.max(machine.applied().0);
-    // A removal of this very member must not happen if it has not yet.
+    // An uncommitted removal of this member is discarded, together with all later entries.
     let removal = recovered.entries.iter().position(|entry| entry.index > known && removes(entry, id));
     let dropped = removal.map_or(0, |at| recovered.entries.drain(at..).len());
     let committed = recovered.entries.last().map_or(known, |last| last.index.max(known));
@@ -58,7 +55,7 @@ pub(super) fn alone(
         let request = AlarmRequest { member_id, alarm, action: AlarmAction::Deactivate.into() };
         (EntryKind::Normal, api::raft_request::encode(0, &request))
     });
-    // Replicas may have entries that this log lacks.
+    // The incarnation changes, because replicas may have entries that this log lacks.
     let replaced = Some(cluster.lineage.incarnation).filter(|replaced| *replaced != 0);
     let incarnation = replaced.map(|replaced| {
         (
@@ -74,7 +71,7 @@ pub(super) fn alone(
     let hard_state = HardState { term, commit: last, ..recovered.hard_state };
     wal.append(Some(&hard_state), &entries).and_then(|()| wal.sync())?;
     if was_removed {
-        // The log alone would not add it again, so the store must be durable before any client is served.
+        // A replay of the log would not undo the removal, so the store must be durable before any client is served.
         apply_all(backend, machine, &entries)?;
         flush(backend)?;
     }
@@ -99,9 +96,8 @@ pub(super) fn removes(entry: &Entry, id: u64) -> bool {
         if change.r#type == Some(ConfChangeType::ConfChangeRemoveNode.into()) && change.node_id == Some(id))
 }
 
-/// First this member becomes a voter, if it is none, because the last voter cannot be removed; then all others are
-/// removed.
-fn changes(settings: &DutySettings, id: u64, cluster: &Cluster) -> Vec<ConfChange> {
+/// The configuration changes that leave `id` as the only member. It first becomes a voter if it is none, because the last voter cannot be removed. Then all other members are removed.
+fn changes(settings: &ControllerSettings, id: u64, cluster: &Cluster) -> Vec<ConfChange> {
     let change = |kind: ConfChangeType, node_id, context: Option<Bytes>| ConfChange {
         id: None,
         r#type: Some(kind.into()),
@@ -109,7 +105,7 @@ fn changes(settings: &DutySettings, id: u64, cluster: &Cluster) -> Vec<ConfChang
         context,
     };
     let own = cluster.members.get(&id);
-    // Its successor may have its address, and has to be removed before it is added.
+    // The successor from this member's repair may have its address, and has to be removed before this member is added again.
     let takes_address = |other: &&Other| {
         own.is_none()
             && other.is_learner

@@ -1,11 +1,10 @@
 //! `--force-new-cluster`, for a cluster that has lost its quorum for good.
 //!
-//! The removal of the other members is in the WAL, and the raised revision in the store, so a crash can divide them. So a
-//! [`Raise`] is recorded before both, and removed after both. Any start of an only member that finds it raises the revision.
+//! A forced start that may have lost writes raises the revision, so that no revision is used twice. The removal of the other members is in the WAL, and the raised revision in the store, so a crash can leave only one of the two. So a [`Raise`] is recorded before both, and removed after both. Any start of a cluster's only member that finds it raises the revision.
 //!
-//! No log entry repeats the raise. Whoever joins later has no entries, and so gets a snapshot.
+//! No log entry contains the raise. A member that joins later has no entries, and so gets the raised revision in a snapshot.
 
-use apply::recovery::{Facts, Surviving, Verdict, Way};
+use apply::recovery::{RecoveryFacts, Surviving, RecoveryDecision, RecoveryKind};
 use backend::Backend;
 use backup::{Parent, default_bump};
 use datadir::{DataDir, MemberState, Raise};
@@ -14,21 +13,21 @@ use raft::{Entry, EntryKind, HardState};
 use super::alone::alone;
 use super::survivors::{Batch, Compared, Survivor, Tail, compare, find_successor};
 use super::{Members, apply_all, apply_committed, flush, keep};
-use crate::DutySettings;
+use crate::ControllerSettings;
 use crate::startup::{StartupError, StoredMember};
 
-/// Makes every start raise the revision, until one has.
+/// Records a pending raise of the revision, which the next start completes after a crash.
 fn record(dir: &DataDir, raise: Raise) -> Result<(), StartupError> {
     Ok(dir.update(|state| state.operations.raise = Some(raise))?)
 }
 
-/// What is known before the comparison with any survivor.
-pub fn facts(settings: &DutySettings, state: &MemberState, stored: &StoredMember) -> Facts {
+/// The inputs for the recovery decision, as they are before the comparison with any survivor.
+pub fn facts(settings: &ControllerSettings, state: &MemberState, stored: &StoredMember) -> RecoveryFacts {
     let distrust = &state.distrust;
     let has_lost =
         state.operations.raise.is_some() || distrust.has_lost_entries || distrust.outdated.is_some();
-    Facts {
-        way: Way::ForcedStart,
+    RecoveryFacts {
+        recovery_kind: RecoveryKind::ForcedStart,
         surviving: Surviving::Nothing,
         is_explicit: settings.force_new_cluster_drop_writes,
         has_every_write: Members::of(stored).is_in_every_quorum && !has_lost,
@@ -36,12 +35,11 @@ pub fn facts(settings: &DutySettings, state: &MemberState, stored: &StoredMember
     }
 }
 
-/// Takes the entries that the survivors have. Unless the verdict is to stop, then makes the member a cluster of its own, with
-/// `incarnation` if its cluster has one. [`raise_revision`] must follow.
+/// Copies the entries that only the survivors have. Unless the decision is to stop, then makes the member the only one of its cluster, with `incarnation` if the cluster has one. [`raise_revision`] must follow.
 ///
-/// Beside a cluster that has gone on without this member, it stops before it takes or changes anything.
+/// If a cluster has continued without this member, the function returns before it copies or changes anything.
 pub async fn force(
-    (settings, dir): (&DutySettings, &DataDir),
+    (settings, dir): (&ControllerSettings, &DataDir),
     (backend, stored): (&Backend, &mut StoredMember),
     tail: &mut Tail,
     survivors: &[impl Survivor],
@@ -52,12 +50,12 @@ pub async fn force(
     if !facts.is_explicit
         && let Some(ahead) = find_successor(tail, survivors).await
     {
-        let verdict = Verdict::WouldDropWrites;
+        let verdict = RecoveryDecision::WouldDropWrites;
         return Ok(Compared { verdict, parent: None, taken_from: Vec::new(), ahead: Some(ahead) });
     }
     let mut raise = state.operations.raise.unwrap_or_default();
     raise.highest = survivors.iter().map(|one| one.reach().revision).fold(raise.highest, i64::max);
-    // Once the entries are in the log, nothing else shows that it had lacked them.
+    // The raise is recorded first, because once the entries are in the log, nothing else shows that the log had lacked them.
     let mut is_recorded = !facts.has_every_write || planted::is("loss-unrecorded");
     let keep = |batch: Batch<'_>| {
         if batch.shows_loss && !std::mem::replace(&mut is_recorded, true) {
@@ -67,8 +65,8 @@ pub async fn force(
     };
     let compared = compare(tail, survivors, facts, keep).await?;
     match compared.verdict {
-        Verdict::Continue => {}
-        Verdict::RaiseRevision => record(dir, Raise { parent: compared.parent.or(raise.parent), ..raise })?,
+        RecoveryDecision::Continue => {}
+        RecoveryDecision::RaiseRevision => record(dir, Raise { parent: compared.parent.or(raise.parent), ..raise })?,
         _ => return Ok(compared),
     }
     alone(settings, backend, stored, incarnation)?;
@@ -86,12 +84,12 @@ pub fn raise_revision(
 ) -> Result<bool, StartupError> {
     let Some(Raise { highest, parent }) = dir.state()?.operations.raise else { return Ok(false) };
     apply_committed(backend, stored)?;
-    // With other members, it was not forced after all.
+    // If there are other members, the forced start did not take effect, and no raise is needed.
     let is_alone = stored.shared.cluster.get().members.keys().eq([&stored.id]);
     if is_alone {
         let StoredMember { machine, shared, wal, log, .. } = stored;
         apply_all(backend, machine, &log.entries)?;
-        // An entry of its own, so that each index has one revision.
+        // The raise gets an empty entry of its own, so that each index has one revision.
         let (before, term) = (machine.applied().0, machine.applied().1.max(log.hard_state.term));
         let entry = [Entry { term, index: before.next(), kind: EntryKind::Normal, data: [].into() }];
         let state = HardState { term, commit: before.next(), ..log.hard_state };

@@ -1,4 +1,4 @@
-//! The members of a cluster, as the whole log of one that does not run shows them.
+//! The member list of a stopped member, including the configuration changes in its WAL that it has not applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,16 +11,16 @@ use crate::startup::StoredMember;
 
 /// The cluster after the last entry of the WAL.
 pub struct Members {
-    /// The peer URLs that it has for this member.
+    /// The peer URLs of this member.
     pub own: Vec<String>,
-    /// Those of the others that may run, by ID.
+    /// The peer URLs of the other members that may run, by ID.
     pub others: BTreeMap<u64, Vec<String>>,
-    /// This member votes, with at most one other, whichever of the uncommitted entries take effect.
+    /// True if this member is a voter, with at most one other, whichever of the uncommitted entries take effect. It then has every acknowledged write.
     pub is_in_every_quorum: bool,
 }
 
 impl Members {
-    /// The entries are not applied, since a leader may yet replace them.
+    /// Computes the member list without applying the entries, since a leader may still replace them.
     pub fn of(stored: &StoredMember) -> Members {
         let cluster = stored.shared.cluster.get();
         let mut urls =
@@ -48,7 +48,7 @@ impl Members {
             }
         }
         let own = urls.remove(&stored.id).unwrap_or_default();
-        // An only peer that has never started has no writes. Its addition has cost the quorum, and forcing again is the remedy.
+        // If the only peer has never started, it has no writes, and is left out. Its addition has cost the quorum, and another forced start is the remedy.
         let publishes =
             |entry: &raft::Entry| api::raft_request::decode(&*entry.data).ok()?.cluster_member_attr_set;
         if let [&id] = Vec::from_iter(urls.keys())[..]

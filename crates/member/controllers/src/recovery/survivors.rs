@@ -1,13 +1,11 @@
-//! Compares a log with those that have survived elsewhere, and takes the entries that it lacks.
+//! Compares the local log with the logs that have survived elsewhere, and copies the entries that it lacks. A *survivor* is a timeline of the backups, a member or a replica.
 //!
-//! A backup, a member and a replica are all read in the same way, from the last committed request of the own log on. Index and term
-//! repeat in a cluster that was restored or founded again, but a request has a random ID. So a common request proves a common past, and
-//! a different one disproves it. A survivor that begins too late for either counts only if its numbers fit.
+//! All survivors are read in the same way, starting at the last committed request of the local log. Indexes and terms repeat in a cluster that was restored or bootstrapped again, but a request has a random ID. So a common request proves a common history, and a different request at the same index disproves it. A survivor whose log begins too late for either counts only if its index and revision are consistent with the local ones.
 //!
 //! Committed entries always replace uncommitted ones. Among uncommitted ones Raft's order of logs decides, since a write can be
 //! acknowledged before any survivor knows that it is committed.
 
-use apply::recovery::{Facts, Surviving, Verdict, decide};
+use apply::recovery::{RecoveryFacts, Surviving, RecoveryDecision, decide};
 use backup::Parent;
 use raft::{Entry, EntryKind, Index, Term};
 use wal::LogReader;
@@ -15,20 +13,20 @@ use wal::LogReader;
 use super::alone::removes;
 use crate::startup::{StartupError, StoredMember};
 
-/// How many entries are searched for a request.
+/// The most entries that are searched backwards for a request.
 const LOOK_BACK: usize = 256;
 
-/// Every recovery that raises the revision passes all known ones by at least so much: see [`backup::default_bump`].
+/// Every recovery that raises the revision exceeds all known revisions by at least this much: see [`backup::default_bump`].
 const LEAST_RAISE: i64 = 500_000_000;
 
-/// How far a survivor has come.
+/// The position of a survivor's log and store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reach {
-    /// Its last entry, in the order in which Raft compares logs.
+    /// The term and index of the last entry, in the order in which Raft compares logs.
     pub last: (Term, Index),
-    /// The last entry that it knows to be committed.
+    /// The last entry that the survivor knows to be committed.
     pub committed: Index,
-    /// Its revision.
+    /// The survivor's revision.
     pub revision: i64,
     /// False for backups that a later timeline has replaced. They count only with a common request.
     pub is_current: bool,
@@ -36,7 +34,7 @@ pub struct Reach {
 
 /// A timeline of the backups, a member or a replica, that has responded.
 pub trait Survivor {
-    /// How far it had come then.
+    /// The survivor's position when it responded.
     fn reach(&self) -> Reach;
 
     /// For a timeline of the backups, its end.
@@ -53,10 +51,10 @@ pub trait Survivor {
     fn read(&self, after: Index) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, String>>;
 }
 
-/// The end of the own log, from its last committed request on.
+/// The end of the local log, from its last committed request on.
 #[derive(Clone)]
 pub struct Tail {
-    /// The ID of this process.
+    /// The ID of the local member or replica.
     id: u64,
     /// The entry before the first of `entries`.
     before: (Term, Index),
@@ -68,50 +66,50 @@ pub struct Tail {
 
 /// What the comparison with one survivor has shown.
 #[derive(Default)]
-struct Link {
+struct Comparison {
     has_common_request: bool,
     is_other_history: bool,
-    /// Why no more of its entries can be taken.
-    obstacle: Option<String>,
+    /// The reason why no more of the survivor's entries can be copied.
+    failure: Option<String>,
 }
 
 /// The result of [`compare`].
 #[derive(Debug)]
 pub struct Compared {
-    /// What happens next. It is never [`Verdict::TakeEntries`].
-    pub verdict: Verdict,
+    /// What happens next. It is never [`RecoveryDecision::TakeEntries`].
+    pub verdict: RecoveryDecision,
     /// The end of the furthest timeline that belongs to the history of this log.
     pub parent: Option<Parent>,
-    /// The places of the survivors from which it has taken entries.
+    /// The indexes, in the slice of survivors, of those from which entries were copied.
     pub taken_from: Vec<usize>,
-    /// The place of the furthest survivor whose writes it still lacks, and why it cannot take them.
+    /// The index of the most advanced survivor whose writes the log still lacks, and the reason why they cannot be copied.
     pub ahead: Option<(usize, Untaken)>,
 }
 
-/// Why the newer writes of a survivor are not taken.
+/// The reason why the newer writes of a survivor are not copied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Untaken {
-    /// Its cluster has a leader, so it needs no recovery, and this log is only a copy or a stopped member of it.
+    /// The survivor's cluster has a leader, so it needs no recovery, and the local log is only a copy or a stopped member of it.
     #[error("its cluster has a leader")]
     HasLeader,
-    /// It belongs to a branch that a recovery has begun since this log was written.
+    /// The survivor belongs to a branch that a recovery has begun since the local log was written.
     #[error("they follow an earlier forced start, restore or promotion, which has raised the revision")]
     Branch,
-    /// Its log lacks the entries that follow this one.
+    /// The survivor's log lacks the entries that directly follow the local log.
     #[error("it does not have the log entries in between")]
     Gap,
-    /// Its entries cannot be read or used, for this reason.
+    /// The survivor's entries cannot be read or used, for this reason.
     #[error("{0}")]
     Failed(String),
 }
 
 /// Entries of a survivor that the log lacks.
 pub struct Batch<'a> {
-    /// They replace any that the log has at the same indexes.
+    /// The entries, which replace any that the log has at the same indexes.
     pub entries: &'a [Entry],
     /// The last entry of the log that is then known to be committed.
     pub committed: Index,
-    /// Some of them are committed, so a quorum has done without this log.
+    /// True if some of the entries are committed, which shows that a quorum has continued without the local log.
     pub shows_loss: bool,
 }
 
@@ -127,10 +125,10 @@ fn may_write(entry: &Entry) -> bool {
 }
 
 impl Tail {
-    /// The log of the process `id`, which is committed up to `last`.
+    /// Reads the tail of the log of the member or replica `id`, which is committed up to `last`.
     pub fn read(id: u64, wal: &LogReader, last: (Term, Index), applied: (Index, i64)) -> Tail {
         let mut tail = Tail { id, before: last, entries: Vec::new(), committed: last.1, applied };
-        // The recovery must not depend on entries that are applied, so a failure only ends the search.
+        // The recovery must not depend on applied entries being readable, so a failure only ends the search.
         while tail.entries.len() < LOOK_BACK
             && !tail.entries.first().is_some_and(is_request)
             && let Some(earlier) = tail.before.1.0.checked_sub(1).map(Index)
@@ -143,7 +141,7 @@ impl Tail {
         tail
     }
 
-    /// The log of a process that does not run. Applies its committed entries.
+    /// The tail of a stopped member's log. Applies its committed entries first.
     pub fn of(backend: &backend::Backend, stored: &mut StoredMember) -> Result<Tail, StartupError> {
         super::apply_committed(backend, stored)?;
         let ((index, term), revision) = (stored.machine.applied(), stored.shared.store.current_revision());
@@ -157,7 +155,7 @@ impl Tail {
         self.entries.last().map_or(self.before, |entry| (entry.term, entry.index))
     }
 
-    /// The least that a member at `revision` has of this history. Only a write raises the revision, and only by one.
+    /// The lowest position that a member of this history can have at `revision`. Only a write raises the revision, and only by one.
     pub fn reach_of_revision(&self, revision: i64) -> Reach {
         let (mut index, mut more) = (self.applied.0, revision.saturating_sub(self.applied.1));
         while more > 0
@@ -169,7 +167,7 @@ impl Tail {
         Reach { revision, ..self.reach_of_index(index) }
     }
 
-    /// What a replica has that has applied the entry `index` of this history.
+    /// The position of a replica that has applied the entry `index` of this history.
     pub fn reach_of_index(&self, index: Index) -> Reach {
         let last = (self.term_at(index).unwrap_or(self.last().0), index);
         Reach { last, committed: index, revision: self.applied.1, is_current: true }
@@ -190,25 +188,25 @@ impl Tail {
         if index == self.before.1 { Some(self.before.0) } else { self.get(index).map(|entry| entry.term) }
     }
 
-    /// Whether a survivor belongs to this history. A log that no leader has written to is like that of every new cluster.
-    fn is_related(&self, link: &Link, reach: Reach) -> bool {
+    /// Whether a survivor belongs to this history. A local log that no leader has written to (term 1) is like that of every new cluster, so it needs a common request.
+    fn is_related(&self, comparison: &Comparison, reach: Reach) -> bool {
         let entries = i128::from(reach.committed.0) - i128::from(self.applied.0.0);
         let revisions = i128::from(reach.revision) - i128::from(self.applied.1);
         let fits = (entries.min(0)..=entries.max(0)).contains(&revisions) && self.last().0 > Term(1);
-        !link.is_other_history && (link.has_common_request || reach.is_current && fits)
+        !comparison.is_other_history && (comparison.has_common_request || reach.is_current && fits)
     }
 
     /// Reads a survivor from `cursor` on, until it has entries that this log lacks.
     async fn next_batch(
         &mut self,
         survivor: &impl Survivor,
-        link: &mut Link,
+        comparison: &mut Comparison,
         cursor: &mut Option<Index>,
     ) -> Option<Vec<Entry>> {
         let reach = survivor.reach();
         loop {
             let end = if reach.last > self.last() { reach.last.1 } else { reach.committed };
-            if link.is_other_history || link.obstacle.is_some() || end <= self.committed {
+            if comparison.is_other_history || comparison.failure.is_some() || end <= self.committed {
                 return None;
             }
             let (mut after, mut read) = (Index(0), Ok(None));
@@ -217,25 +215,25 @@ impl Tail {
                     (after, read) = (start, survivor.read(start).await);
                 }
             }
-            let (term, mut entries) = read.map_err(|error| link.obstacle = Some(error)).ok()??;
+            let (term, mut entries) = read.map_err(|error| comparison.failure = Some(error)).ok()??;
             if self.term_at(after) != Some(term) {
-                link.is_other_history = after <= self.committed;
+                comparison.is_other_history = after <= self.committed;
                 return None;
             }
             entries.retain(|entry| entry.index <= end);
             *cursor = Some(entries.last()?.index);
             let common = entries.iter().take_while(|entry| self.get(entry.index) == Some(entry)).count();
             let mut new = entries.split_off(common);
-            link.has_common_request |= entries.iter().any(is_request);
+            comparison.has_common_request |= entries.iter().any(is_request);
             let own = new.first().and_then(|first| Some((first, self.get(first.index)?)));
-            link.is_other_history =
+            comparison.is_other_history =
                 own.is_some_and(|(first, own)| own.index <= self.committed || own.term == first.term);
-            if !self.is_related(link, reach) {
+            if !self.is_related(comparison, reach) {
                 return None;
             }
             self.committed = self.committed.max(reach.committed.min(Index(after.0 + common as u64)));
             if let Some(removal) = new.iter().position(|entry| removes(entry, self.id)) {
-                link.obstacle = Some("its cluster has removed this member".to_owned());
+                comparison.failure = Some("its cluster has removed this member".to_owned());
                 new.truncate(removal);
             }
             if !new.is_empty() {
@@ -244,7 +242,7 @@ impl Tail {
         }
     }
 
-    /// Adds entries of a survivor that knows those up to `committed` to be committed.
+    /// Appends entries from a survivor whose commit index is `committed`.
     fn extend(&mut self, entries: Vec<Entry>, committed: Index) {
         self.entries.retain(|own| entries.first().is_none_or(|first| own.index < first.index));
         self.entries.extend(entries);
@@ -256,10 +254,9 @@ impl Tail {
     }
 }
 
-/// Finds a survivor of a cluster that has gone on without this log, and needs none of it. Nothing is taken.
+/// Finds a survivor whose cluster has continued without the local log. Returns its index in `survivors`, and copies nothing.
 ///
-/// The log of a branch may no longer reach back to the common past, and its numbers do not fit. But the recovery that began
-/// it has raised its revision far above this one. A log that no leader has written to was just restored, and has no branches.
+/// The log of a branch may no longer reach back to the common history, and its index and revision are not consistent with the local ones. But the recovery that began the branch has raised its revision far above the local revision. A local log that no leader has written to was just restored, and has no branches.
 pub async fn find_successor(tail: &Tail, survivors: &[impl Survivor]) -> Option<(usize, Untaken)> {
     let is_branch = |reach: Reach| {
         let is_raised = reach.revision.saturating_sub(tail.applied.1) >= LEAST_RAISE;
@@ -272,9 +269,9 @@ pub async fn find_successor(tail: &Tail, survivors: &[impl Survivor]) -> Option<
     for (at, survivor) in survivors.iter().enumerate() {
         let reach = survivor.reach();
         if survivor.has_leader() && reach.committed >= tail.committed && !planted::is("leader-ignored") {
-            let mut link = Link::default();
-            tail.clone().next_batch(survivor, &mut link, &mut None).await;
-            if tail.is_related(&link, reach) {
+            let mut comparison = Comparison::default();
+            tail.clone().next_batch(survivor, &mut comparison, &mut None).await;
+            if tail.is_related(&comparison, reach) {
                 return Some((at, Untaken::HasLeader));
             }
         }
@@ -282,22 +279,22 @@ pub async fn find_successor(tail: &Tail, survivors: &[impl Survivor]) -> Option<
     None
 }
 
-/// Passes all entries that continue `tail` to `keep`, as far as the table demands that.
+/// Passes all entries that continue `tail` to `keep`, as far as [`decide`] demands that.
 pub async fn compare<E>(
     tail: &mut Tail,
     survivors: &[impl Survivor],
-    mut facts: Facts,
+    mut facts: RecoveryFacts,
     mut keep: impl FnMut(Batch<'_>) -> Result<(), E>,
 ) -> Result<Compared, E> {
-    let mut links = Vec::from_iter(std::iter::repeat_with(Link::default).take(survivors.len()));
+    let mut comparisons = Vec::from_iter(std::iter::repeat_with(Comparison::default).take(survivors.len()));
     let mut taken_from = Vec::new();
     // The entries of one survivor may close the gap to those of another.
     for _ in 0..survivors.len() {
         let before = taken_from.len();
-        for (at, link) in links.iter_mut().enumerate() {
+        for (at, comparison) in comparisons.iter_mut().enumerate() {
             let (survivor, mut cursor) = (&survivors[at], None);
-            while let Some(entries) = tail.next_batch(survivor, link, &mut cursor).await {
-                if decide(Facts { surviving: Surviving::Entries, ..facts }) != Verdict::TakeEntries {
+            while let Some(entries) = tail.next_batch(survivor, comparison, &mut cursor).await {
+                if decide(RecoveryFacts { surviving: Surviving::Entries, ..facts }) != RecoveryDecision::TakeEntries {
                     facts.surviving = Surviving::Entries;
                     break;
                 }
@@ -317,12 +314,12 @@ pub async fn compare<E>(
     taken_from.sort_unstable();
     taken_from.dedup();
     let reach = |at: usize| survivors[at].reach();
-    let related = || (0..survivors.len()).filter(|at| tail.is_related(&links[*at], reach(*at)));
+    let related = || (0..survivors.len()).filter(|at| tail.is_related(&comparisons[*at], reach(*at)));
     let parent = related().filter_map(|at| survivors[at].timeline()).max_by_key(|end| end.index);
     let ahead = related()
         .filter(|at| tail.is_behind(reach(*at)))
         .max_by_key(|at| reach(*at).last)
-        .map(|at| (at, links[at].obstacle.clone().map_or(Untaken::Gap, Untaken::Failed)));
+        .map(|at| (at, comparisons[at].failure.clone().map_or(Untaken::Gap, Untaken::Failed)));
     if ahead.is_some() {
         facts.surviving = Surviving::State;
     }

@@ -1,4 +1,4 @@
-//! This member as the leader that decides on repairs, for [`crate::joining`].
+//! The leader's side of repairs: its flags, its periodic task, and the alarm `REPAIR_BLOCKED`. [`crate::joining`] makes the decisions.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub(crate) async fn grant(host: &impl RepairHost, mut request: RepairRequest) ->
     let config = host.settings();
     let refusal = (!config.auto_repair && !config.auto_replace)
         .then_some("the leader was started without --auto-repair");
-    // The request then only raises the alarm, or leads to a place that the log already has.
+    // With such a refusal, the request only raises the alarm, or continues a repair that the log already has.
     request.obstacle = request.obstacle.or(refusal.map(str::to_owned));
     crate::joining::grant_repair(host, &request).await
 }
@@ -35,8 +35,7 @@ pub(crate) async fn continue_repairs(host: &impl RepairHost) {
     }
 }
 
-/// Raises the alarm for a member that has found damage on its disk, unless its repair is under way. Without `--auto-repair` it
-/// asks for none. The alarm ends when the member is removed, or reports no damage any more.
+/// Raises the alarm `REPAIR_BLOCKED` for a member that has found damage on its disk, unless its repair is under way. Without `--auto-repair`, such a member requests no repair. The alarm is cleared when the member is removed, or no longer reports damage.
 pub(crate) async fn report_unrepaired(host: &impl RepairHost, id: u64) {
     if blocked(host).contains(&id) || super::is_expected(host, id).await {
         return;
@@ -62,7 +61,7 @@ pub(super) async fn hand_over(host: &impl RepairHost) -> bool {
         .is_ok()
 }
 
-/// True if a member may run etcd. A cluster version below 3.6 shows one that is down, too.
+/// True if a member may run etcd. A cluster version below 3.6 counts too, since the etcd member may be down.
 fn may_have_etcd(host: &impl RepairHost) -> bool {
     host.oldest_etcd().is_some() || host.cluster().storage_version() == "3.5.0"
 }
@@ -78,7 +77,7 @@ pub(crate) fn blocked(host: &impl RepairHost) -> Vec<u64> {
     alarmed_members(host, REPAIR_BLOCKED)
 }
 
-/// Raises or ends that alarm for a member. A failure is retried by a later call.
+/// Raises or clears the alarm `REPAIR_BLOCKED` for a member. A failure is retried by a later call.
 pub(crate) async fn set_blocked(host: &impl RepairHost, id: u64, is_blocked: bool) {
     // etcd 3.5 panics at an unknown alarm, and later versions fail their health checks.
     if is_blocked && may_have_etcd(host) {

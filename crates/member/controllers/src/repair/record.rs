@@ -6,12 +6,12 @@ pub use datadir::{LastRepair, RepairRecord, RepairStage as Stage};
 
 use crate::joining::{MIN_VOTERS, RepairRequest};
 
-/// The seconds in which a member repairs itself once at most.
+/// The shortest time between two repairs of a member, in seconds.
 const DAY: i64 = 24 * 60 * 60;
 
 /// The reason why a damaged member does not ask to be repaired now. These checks can only prevent a repair: the leader decides.
 #[derive(Debug, thiserror::Error)]
-pub enum Obstacle {
+pub enum RepairBlocker {
     /// There is no record.
     #[error(
         "the member does not know its cluster, and no other member in --join or --initial-cluster responds \
@@ -26,7 +26,7 @@ pub enum Obstacle {
         "a repair in this cluster needs a peer's credential: give all members the same random ETCD_CLUSTER_SECRET"
     )]
     NoSecret,
-    /// The last repair, which began at this time for this damage, is too recent.
+    /// The last repair is too recent. The values are its Unix time and the damage that caused it.
     #[error(
         "the member was already repaired at {}, and only one repair a day is allowed: the disk may be \
          failing, or the majority may have the wrong data (previous damage: {})",
@@ -34,13 +34,13 @@ pub enum Obstacle {
         .1
     )]
     RepairedToday(i64, String),
-    /// The disk has the first number of free bytes, and needs the second.
+    /// The disk is too full. The values are the free bytes and the needed bytes.
     #[error(
         "the member's disk has {0} free bytes, but a repair may need {1}, because it keeps the damaged \
          files; free some disk space"
     )]
     NoRoom(u64, u64),
-    /// The operator wants this member's data.
+    /// The member runs with `--force-new-cluster`, so the operator wants to keep its data.
     #[error("the member runs with --force-new-cluster")]
     ForcedNewCluster,
     /// The record cannot be written, or the data cannot be set aside.
@@ -67,27 +67,27 @@ pub(crate) fn of_member<'a>(
 }
 
 /// The request for a repair, from the process with this random number.
-pub fn request(record: &RepairRecord, process: u64, obstacle: Option<&Obstacle>) -> RepairRequest {
+pub fn request(record: &RepairRecord, process: u64, obstacle: Option<&RepairBlocker>) -> RepairRequest {
     RepairRequest {
         member: record.member,
         peer_urls: record.peer_urls.clone(),
         process,
-        obstacle: obstacle.map(Obstacle::to_string),
+        obstacle: obstacle.map(RepairBlocker::to_string),
     }
 }
 
 /// Checks whether a repair may begin at `now`.
-pub(super) fn check(record: &RepairRecord, now: i64, has_secret: bool) -> Result<(), Obstacle> {
+pub(super) fn check(record: &RepairRecord, now: i64, has_secret: bool) -> Result<(), RepairBlocker> {
     // A clock that was put back makes a repair later, never earlier.
     let recent = record.last.as_ref().filter(|last| now.saturating_sub(last.since) < DAY);
     if record.member == 0 {
-        Err(Obstacle::UnknownCluster)
+        Err(RepairBlocker::UnknownCluster)
     } else if record.voters < MIN_VOTERS && !record.is_learner {
-        Err(Obstacle::TooFewVoters(record.voters))
+        Err(RepairBlocker::TooFewVoters(record.voters))
     } else if record.closed && !has_secret {
-        Err(Obstacle::NoSecret)
+        Err(RepairBlocker::NoSecret)
     } else {
-        recent.map_or(Ok(()), |last| Err(Obstacle::RepairedToday(last.since, last.damage.clone())))
+        recent.map_or(Ok(()), |last| Err(RepairBlocker::RepairedToday(last.since, last.damage.clone())))
     }
 }
 
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_repairs_itself_once_a_day_and_never_beside_a_single_other_one() {
+    fn a_repair_needs_three_voters_and_a_day_since_the_last() {
         let refused = |record: &RepairRecord, now| check(record, now, false).unwrap_err().to_string();
         assert!(check(&record(3), 0, false).is_ok());
         assert!(refused(&RepairRecord::default(), 0).contains("does not know its cluster"));

@@ -7,9 +7,9 @@ use clock::Clock;
 use futures_util::future::join_all;
 
 use super::RepairFiles;
-use super::record::{self, LastRepair, Obstacle, RepairRecord, Stage};
+use super::record::{self, LastRepair, RepairBlocker, RepairRecord, Stage};
 use crate::joining::{Grant, PROBE_INTERVAL, Probe, RepairError};
-use crate::{DutySettings, Transport};
+use crate::{ControllerSettings, Transport};
 
 /// How long a damaged member requests its repair before it tries to start with its data, which a quorum may need.
 const REQUEST_FOR: Duration = Duration::from_secs(5);
@@ -19,8 +19,8 @@ const REQUEST_FOR: Duration = Duration::from_secs(5);
 pub enum NotRepaired {
     /// The flags allow no repair.
     Disabled,
-    /// The leader should learn of this obstacle.
-    Blocked(Obstacle),
+    /// The repair is blocked for this reason, which should be reported to the leader.
+    Blocked(RepairBlocker),
 }
 
 /// The reason why a damaged machine cannot rejoin its cluster.
@@ -44,7 +44,7 @@ pub enum RejoinError {
 /// fails, call [`report_refusal`].
 pub fn begin(
     files: &impl RepairFiles,
-    settings: &DutySettings,
+    settings: &ControllerSettings,
     now: i64,
     damage: &str,
 ) -> Result<(), NotRepaired> {
@@ -57,11 +57,10 @@ pub fn begin(
     })
 }
 
-/// A replacement for a record that is lost or was never written, from the member list of a peer at one of `urls`. This member is the
-/// one with its peer URLs, or else with its name. The leader checks later that this process listens there.
+/// Rebuilds a repair record that is lost or was never written, from the member list of a peer at one of `urls`. This member is identified by its peer URLs, or else by its name. The leader checks later that this process listens at those URLs.
 pub async fn find_record(
     peers: &(impl Transport + Clock),
-    settings: &DutySettings,
+    settings: &ControllerSettings,
     urls: &[String],
 ) -> Option<RepairRecord> {
     let mut probes = Vec::new();
@@ -72,11 +71,11 @@ pub async fn find_record(
     }
     let probes = join_all(probes).await;
     probes.into_iter().find_map(|probe| {
-        let Probe::Member(known) = probe else { return None };
-        let started = || known.members.iter().filter(|member| !member.client_urls.is_empty());
+        let Probe::Member(cluster_info) = probe else { return None };
+        let started = || cluster_info.members.iter().filter(|member| !member.client_urls.is_empty());
         let own = started().find(|own| own.peer_urls.iter().any(|url| settings.peer_urls.contains(url)));
         let own = own.or_else(|| started().find(|own| own.name == settings.name))?;
-        Some(record::of_member(known.cluster_id, own, &known.members))
+        Some(record::of_member(cluster_info.cluster_id, own, &cluster_info.members))
     })
 }
 
@@ -98,7 +97,7 @@ pub(super) fn record_damage(
     has_secret: bool,
     now: i64,
     damage: &str,
-) -> Result<(), Obstacle> {
+) -> Result<(), RepairBlocker> {
     let record = files.read_record();
     if record.in_stage(Stage::Leaving).is_some() {
         return Ok(());
@@ -132,7 +131,7 @@ pub(super) fn log_waiting(reason: &str) {
 }
 
 /// True if a start has to begin with [`rejoin`].
-pub fn is_repairing(files: &impl RepairFiles, settings: &DutySettings) -> bool {
+pub fn is_repairing(files: &impl RepairFiles, settings: &ControllerSettings) -> bool {
     let last = files.read_record().last.filter(|_| !settings.force_new_cluster);
     last.is_some_and(|last| match last.stage {
         Stage::Leaving => settings.auto_repair || files.has_begun_to_set_aside(&last),
@@ -192,7 +191,7 @@ pub async fn rejoin(
 pub async fn wait_until_replaced(
     peers: &(impl Transport + Clock),
     record: &RepairRecord,
-    settings: &DutySettings,
+    settings: &ControllerSettings,
     sources: &[String],
 ) {
     let is_other = |url: &&String| !settings.peer_urls.contains(url) && !record.peer_urls.contains(url);
@@ -209,14 +208,13 @@ pub async fn wait_until_replaced(
     }
 }
 
-/// True if no machine responds for `cluster`, and those that the flags name have gone on without it. Silence proves nothing.
-/// With `--initial-cluster`, the other cluster must list the `place` of this machine, which would otherwise found the old one again.
+/// True if no machine responds for `cluster`, and the machines that the flags name have continued without it. Silence alone proves nothing. `former` and `named` are the probes of the recorded peers and of the flags' addresses. With `--initial-cluster`, the other cluster must list this machine's URLs, `place`, or the machine would bootstrap the old cluster again.
 fn is_replaced(cluster: u64, former: &[Probe], named: &[Probe], place: Option<&[String]>) -> bool {
     let is_alive =
-        former.iter().chain(named).filter_map(Probe::member).any(|known| known.cluster_id == cluster);
+        former.iter().chain(named).filter_map(Probe::member).any(|cluster_info| cluster_info.cluster_id == cluster);
     let is_successor = |probe: &Probe| match probe {
-        Probe::Member(known) => place.is_none_or(|own| {
-            known.members.iter().flat_map(|one| &one.peer_urls).any(|url| own.contains(url))
+        Probe::Member(cluster_info) => place.is_none_or(|own| {
+            cluster_info.members.iter().flat_map(|one| &one.peer_urls).any(|url| own.contains(url))
         }),
         Probe::FormerMember(_) => place.is_none(),
         Probe::Unreachable | Probe::Misaddressed(_) | Probe::Applicant(_) => false,
@@ -228,13 +226,13 @@ fn is_replaced(cluster: u64, former: &[Probe], named: &[Probe], place: Option<&[
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::joining::Known;
+    use crate::joining::ClusterInfo;
 
     #[test]
-    fn a_repair_is_given_up_only_for_a_cluster_that_the_flags_lead_to() {
+    fn a_repair_is_abandoned_only_if_the_cluster_was_replaced() {
         let of = |cluster_id| {
             let members = vec![apply::Member { peer_urls: vec!["listed".to_owned()], ..Default::default() }];
-            Probe::Member(Known { cluster_id, members })
+            Probe::Member(ClusterInfo { cluster_id, members })
         };
         for (former, named, place, expected, case) in [
             (of(2), of(2), None, true, "restored on the same machines"),

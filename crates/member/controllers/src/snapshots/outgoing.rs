@@ -6,19 +6,16 @@
 //!                                                                  raft gets the result
 //! ```
 //!
-//! During a transfer raft may ask for another snapshot: the receiver has this one, and the log no longer continues from
-//! it. That request is ignored. Raft gets the result of the present transfer, and asks again if necessary.
+//! During a transfer, Raft may request another snapshot: the receiver has the present one, and the log no longer continues from it. That request is ignored. Raft gets the result of the present transfer, and repeats its request if necessary.
 //!
-//! Each attempt reads the whole state, which clients notice. So a member that cannot take one, since its disk is full
-//! perhaps, is not sent the next one at once: after two failures in a row, the leader waits for as long as the last
-//! attempt took, and for half of the time since the first failure, up to a minute.
+//! Each attempt reads the whole state, which clients notice. So a member that cannot store a snapshot, perhaps because its disk is full, is not sent the next one at once. After two failures in a row, the leader waits for half of the time since the first failure, up to a minute, and at least for as long as the last attempt took.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft::{Index, NodeId};
 
-/// The members that are sent a snapshot at the same time. Raft asks again for the others.
+/// The most members that are sent a snapshot at the same time. Raft repeats its requests for the others.
 const MAX_TRANSFERS: usize = 4;
 
 /// The time that a snapshot is kept for raft, which sends it at once if it still needs it.
@@ -27,13 +24,13 @@ const KEEP_UNSENT: Duration = Duration::from_secs(10);
 /// The most that a series of failures delays an attempt.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
-/// A series of failures is over if raft does not ask again for this long, as for a member that is down.
+/// A series of failures is over if Raft requests no snapshot for this long, as for a member that is down.
 const SERIES_GAP: Duration = Duration::from_secs(5);
 
 /// The snapshots for other members. `State` is a view of the store, which costs disk space until it is dropped.
 pub(crate) struct Outgoing<State> {
     attempts: BTreeMap<NodeId, Attempt<State>>,
-    /// The members whose last attempt failed: since when attempts fail, and when they may have the next one.
+    /// For each member whose last attempt failed: the time of the first failure in the series, and the earliest time of the next attempt.
     failed: BTreeMap<NodeId, (Duration, Duration)>,
 }
 
@@ -44,7 +41,7 @@ struct Attempt<State> {
 
 enum Stage<State> {
     Taking,
-    /// Not sent yet.
+    /// The snapshot is taken, but not sent yet.
     Taken {
         index: Index,
         state: State,
@@ -56,13 +53,13 @@ enum Stage<State> {
 /// The result of a request for a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequestOutcome {
-    /// The caller must take it.
+    /// The caller must take the snapshot.
     Begin,
-    /// One is being taken or sent. Raft gets the result.
+    /// A snapshot for this member is being taken or sent, and Raft will get its result.
     InProgress,
-    /// Too many are being sent.
+    /// Too many snapshots are being sent.
     TooMany,
-    /// The member could not take the last ones.
+    /// The last snapshots for this member have failed, and the backoff has not passed yet.
     Backoff,
 }
 
@@ -73,11 +70,11 @@ impl<State> Default for Outgoing<State> {
 }
 
 impl<State> Outgoing<State> {
-    /// Takes raft's request for a snapshot for `to`.
+    /// Handles Raft's request for a snapshot for `to`.
     pub(crate) fn request(&mut self, to: NodeId, now: Duration) -> RequestOutcome {
         match self.attempts.get(&to).map(|attempt| &attempt.stage) {
             Some(Stage::Taking | Stage::Sending) => return RequestOutcome::InProgress,
-            // Raft has not sent it, or it would not ask again.
+            // Raft has not sent the waiting snapshot, or it would not request another. The new one replaces it.
             Some(Stage::Taken { .. }) => {}
             None if self.failed.get(&to).is_some_and(|(_, next)| now < *next) => {
                 return RequestOutcome::Backoff;
@@ -102,7 +99,7 @@ impl<State> Outgoing<State> {
         let failed_before =
             self.failed.remove(&to).filter(|(_, next)| began <= *next + SERIES_GAP).map(|(since, _)| since);
         if !arrived {
-            // After one failure the member may have been started again.
+            // The first failure causes no backoff, since the member may only have restarted.
             let backoff = failed_before.map_or(Duration::ZERO, |since| {
                 (now.saturating_sub(since) / 2).min(MAX_BACKOFF).max(now.saturating_sub(began))
             });
@@ -115,7 +112,7 @@ impl<State> Outgoing<State> {
         let attempt = self.attempts.get_mut(&to)?;
         match std::mem::replace(&mut attempt.stage, Stage::Sending) {
             Stage::Taken { index: taken, state, .. } if taken == index => Some(state),
-            // It is older than what raft wants.
+            // The waiting snapshot is older than the one that Raft wants to send.
             Stage::Taken { .. } => {
                 self.attempts.remove(&to);
                 None
@@ -169,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_cannot_take_one_gets_the_next_one_later() {
+    fn failed_snapshots_are_retried_with_backoff() {
         let (mut outgoing, start) = (Outgoing::<()>::default(), Duration::ZERO);
         let after = |seconds| start + Duration::from_secs(seconds);
         let request = |outgoing: &mut Outgoing<()>, seconds| outgoing.request(A, after(seconds));
@@ -194,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_refuses_at_once_is_asked_once_a_minute() {
+    fn the_backoff_of_refused_snapshots_grows_to_a_minute() {
         let mut outgoing = Outgoing::<()>::default();
         let mut attempts = |seconds: std::ops::Range<u64>| {
             let begun = seconds.map(Duration::from_secs).filter(|now| {

@@ -1,4 +1,4 @@
-//! Each row, and what holds for every combination of directory, flags and answer.
+//! Each row, and what holds for every combination of directory, flags and step result.
 
 use super::*;
 
@@ -26,7 +26,7 @@ const OPTIONS: [&str; 16] = [
 ];
 
 /// All steps of a start with some of the [`OPTIONS`], if every question gets `reply`.
-fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> {
+fn steps(role: Role, data: Data, options: &[&str], reply: &StepResult) -> Vec<Step> {
     let has = |option| options.contains(&option);
     let source = |option| Vec::from_iter(has(option).then(|| "source".to_owned()));
     let flags = Flags {
@@ -57,37 +57,37 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> 
         is_restoring: has("restoring"),
         former_sources: source("former-source"),
     };
-    let own_backups = Answer::OwnBackups(String::new());
-    let unreadable = Answer::UnreadableBackups(String::new());
-    let mut answer = None;
+    let own_backups = StepResult::OwnBackups(String::new());
+    let unreadable = StepResult::UnreadableBackups(String::new());
+    let mut result = None;
     let mut taken = Vec::new();
     loop {
-        let step = next_step(&directory, flags, answer);
+        let step = next_step(&directory, flags, result);
         assert!(!taken.contains(&step), "{role:?}, {data:?}, {options:?}: {taken:?}, and again {step:?}");
         taken.push(step);
         let with_data = |role| Directory { role, data: Data::Complete, ..Directory::default() };
         let member = |role| Directory { former_sources: flags.replica_of.to_vec(), ..with_data(role) };
         let was_member =
-            directory.was_member || step == Step::Retire || matches!(answer, Some(Answer::Moved(_)));
+            directory.was_member || step == Step::Retire || matches!(result, Some(StepResult::Moved(_)));
         match step {
-            Step::Repair if *reply == Answer::Admitted => {
+            Step::Repair if *reply == StepResult::Admitted => {
                 directory = Directory { data: Data::None, ..member(Role::Member) };
-                answer = Some(reply);
+                result = Some(reply);
             }
-            Step::Repair => answer = Some(&Answer::RepairBlocked),
+            Step::Repair => result = Some(&StepResult::RepairBlocked),
             Step::Search | Step::SearchWithData | Step::SearchAsSuccessor | Step::CheckForceFlag => {
-                answer = Some(reply)
+                result = Some(reply)
             }
-            Step::Force => answer = Some(&Answer::Forced),
+            Step::Force => result = Some(&StepResult::Forced),
             Step::AdoptCopy => directory = with_data(directory.role),
             Step::Empty => directory = Directory { data: Data::Unused, ..Directory::default() },
             Step::SetAside => directory = Directory { data: Data::None, ..member(Role::Member) },
-            Step::Restore if has("backups") => (directory, answer) = (member(Role::Member), None),
-            Step::Restore => answer = Some(&Answer::NoBackups),
-            Step::ReadBackups if has("unreadable") => answer = Some(&unreadable),
-            Step::ReadBackups if has("backups") => answer = Some(&own_backups),
-            Step::ReadBackups => answer = Some(&Answer::NoBackups),
-            Step::TakeOver => directory.data = Data::Complete,
+            Step::Restore if has("backups") => (directory, result) = (member(Role::Member), None),
+            Step::Restore => result = Some(&StepResult::NoBackups),
+            Step::ReadBackups if has("unreadable") => result = Some(&unreadable),
+            Step::ReadBackups if has("backups") => result = Some(&own_backups),
+            Step::ReadBackups => result = Some(&StepResult::NoBackups),
+            Step::Convert => directory.data = Data::Complete,
             Step::Fetch | Step::Retire => directory = Directory { was_member, ..with_data(Role::Fetched) },
             Step::BeginLog => directory = Directory { was_member, ..with_data(Role::Following) },
             Step::Promote => directory = member(Role::Promoted),
@@ -95,7 +95,7 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> 
             Step::AwaitCluster
             | Step::AwaitRestore
             | Step::AwaitBackups
-            | Step::Found
+            | Step::Bootstrap
             | Step::Join
             | Step::Resume
             | Step::Follow
@@ -108,23 +108,23 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> 
 
 #[test]
 fn each_kind_of_start_has_its_steps() {
-    use Answer::{Admitted, Moved, NoCluster};
+    use StepResult::{Admitted, Moved, NoCluster};
     use Data::{Complete, Etcd};
     use Role::{Diverged, Following, Member, Promoted, Promoting};
     for (role, data, options, reply, expected) in [
-        (Member, Data::None, "", NoCluster, "[Search, Found]"),
-        (Member, Data::None, "url", NoCluster, "[Search, ReadBackups, Found]"),
+        (Member, Data::None, "", NoCluster, "[Search, Bootstrap]"),
+        (Member, Data::None, "url", NoCluster, "[Search, ReadBackups, Bootstrap]"),
         (Member, Data::None, "backups", NoCluster, "[Search, ReadBackups, AwaitRestore]"),
         (Member, Data::None, "url unreadable", NoCluster, "[Search, ReadBackups, AwaitBackups]"),
-        (Member, Data::None, "url unreadable allow-empty", NoCluster, "[Search, Found]"),
+        (Member, Data::None, "url unreadable allow-empty", NoCluster, "[Search, Bootstrap]"),
         (Member, Data::None, "join url unreadable", Admitted, "[Search, Join]"),
         (Member, Complete, "url unreadable", NoCluster, "[Resume]"),
-        (Member, Data::None, "backups allow-empty", NoCluster, "[Search, Found]"),
+        (Member, Data::None, "backups allow-empty", NoCluster, "[Search, Bootstrap]"),
         (Member, Data::None, "join backups", Admitted, "[Search, Join]"),
-        (Member, Data::None, "restore", NoCluster, "[Search, Restore, Found]"),
+        (Member, Data::None, "restore", NoCluster, "[Search, Restore, Bootstrap]"),
         (Member, Data::None, "restore backups", NoCluster, "[Search, Restore, Resume]"),
         (Member, Data::None, "join restore backups", Admitted, "[Search, Join]"),
-        (Member, Data::None, "join restore url after-first", NoCluster, "[Search, ReadBackups, Found]"),
+        (Member, Data::None, "join restore url after-first", NoCluster, "[Search, ReadBackups, Bootstrap]"),
         (Member, Data::None, "join existing", NoCluster, "[Search, AwaitCluster]"),
         (Member, Data::None, "join existing", Admitted, "[Search, Join]"),
         (Member, Data::None, "join existing restore", NoCluster, "[Search, Restore, AwaitCluster]"),
@@ -149,7 +149,7 @@ fn each_kind_of_start_has_its_steps() {
         (Member, Complete, "join removed restore backups", NoCluster, "[SearchAsSuccessor, Resume]"),
         (Member, Complete, "join removed force", Admitted, "[Force, Resume]"),
         (Member, Complete, "removed", Admitted, "[Resume]"),
-        (Member, Etcd, "join", NoCluster, "[TakeOver, Resume]"),
+        (Member, Etcd, "join", NoCluster, "[Convert, Resume]"),
         (Member, Etcd, "no-takeover", NoCluster, "[Refuse(EtcdsDirectory)]"),
         (Member, Data::LostWal, "join", Admitted, "[Refuse(LostWal)]"),
         (Member, Data::LostDatabase, "", NoCluster, "[Refuse(LostDatabase)]"),
@@ -186,25 +186,25 @@ fn every_start_ends_and_none_replaces_the_data_of_a_member() {
         for bits in 0..1 << OPTIONS.len() {
             let chosen = OPTIONS.into_iter().enumerate().filter(|(bit, _)| bits >> bit & 1 == 1);
             let options: Vec<&str> = chosen.map(|(_, option)| option).collect();
-            for reply in [Answer::NoCluster, Answer::Admitted, Answer::Moved(Vec::new())] {
+            for reply in [StepResult::NoCluster, StepResult::Admitted, StepResult::Moved(Vec::new())] {
                 let taken = steps(role, data, &options, &reply);
                 let is_new = role == Role::Member && matches!(data, Data::None | Data::Unused);
                 let is_allowed = |step: &Step| match step {
-                    Step::Found if options.contains(&"existing") => false,
-                    Step::Found if options.contains(&"backups") && !options.contains(&"allow-empty") => false,
-                    // Only the first founder restores.
-                    Step::Found if options.contains(&"restoring") && !options.contains(&"after-first") => {
+                    Step::Bootstrap if options.contains(&"existing") => false,
+                    Step::Bootstrap if options.contains(&"backups") && !options.contains(&"allow-empty") => false,
+                    // Only the first initial member restores.
+                    Step::Bootstrap if options.contains(&"restoring") && !options.contains(&"after-first") => {
                         false
                     }
-                    Step::Found | Step::Restore => is_new && reply == Answer::NoCluster,
+                    Step::Bootstrap | Step::Restore => is_new && reply == StepResult::NoCluster,
                     Step::Join => {
                         (is_new || options.contains(&"repairing") || taken.contains(&Step::SetAside))
-                            && reply == Answer::Admitted
+                            && reply == StepResult::Admitted
                     }
-                    Step::SetAside => options.contains(&"removed") && reply == Answer::Admitted,
+                    Step::SetAside => options.contains(&"removed") && reply == StepResult::Admitted,
                     Step::Fetch => is_new || role == Role::Diverged,
                     Step::Retire => options.contains(&"handed-over"),
-                    Step::TakeOver => !options.contains(&"no-takeover"),
+                    Step::Convert => !options.contains(&"no-takeover"),
                     _ => true,
                 };
                 assert!(

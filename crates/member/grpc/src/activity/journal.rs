@@ -1,4 +1,4 @@
-//! The remarkable calls of one thread: those that are slow, large or frequent, or that fail.
+//! Records the *remarkable* calls of one thread for `cairn slow`: those that are slow, large or frequent, or that fail. Calls with the same reason and the same client, key or error are summed in a *group*.
 //!
 //! An ordinary call costs a few comparisons. A remarkable one allocates only if it begins a group, or is among the slowest.
 
@@ -22,23 +22,23 @@ use super::SLOWEST_PER_SLICE;
 use super::stages::StageTimes;
 use crate::load::{self, HOT_KEY_STEP, KEY_BYTES, Who};
 
-/// A response is large from so many bytes on.
+/// The size in bytes from which a response counts as large.
 const LARGE_RESPONSE: usize = 1 << 20;
 
-/// One in so many calls is noted, to find the client that sends the most.
+/// One in this many calls is sampled, to find the client that sends the most.
 const SAMPLE_STEP: u64 = 256;
 
 /// The bytes of a user, a user agent or an error that are kept.
 const TEXT_BYTES: usize = 200;
 
-/// A timed call that has ended.
+/// A finished call whose duration was measured.
 pub(crate) struct EndedCall<'a> {
     pub(crate) member: &'a Member,
     pub(crate) method: Method,
     pub(crate) who: Who<'a>,
     pub(crate) remote: Option<SocketAddr>,
     pub(crate) details: &'a CallDetails,
-    /// On the member's clock.
+    /// When the call arrived, on the member's clock.
     pub(crate) began: Duration,
     pub(crate) took: Duration,
     pub(crate) code: Code,
@@ -50,17 +50,17 @@ pub(crate) struct EndedCall<'a> {
 pub(crate) struct Journal {
     requests: u64,
     slow_requests: u64,
-    /// The sum over the slow requests.
+    /// The time in each stage, summed over the slow requests.
     stages: StageTimes,
     slowest: Vec<TimedRequest>,
     /// Once `slowest` is full: the time that a call must exceed to enter it.
     least_of_slowest: Duration,
-    /// Each with a hash of what its requests have in common.
+    /// The groups, each with a hash of what its requests have in common.
     groups: Vec<(u64, RequestGroup)>,
 }
 
 impl Journal {
-    /// Notes a call. `frequent` is an operation of it that has completed a [`HOT_KEY_STEP`] of its key.
+    /// Records a finished call. `frequent` is one of its operations whose key has just been used another [`HOT_KEY_STEP`] times, if there is one.
     #[inline]
     pub(crate) fn add(&mut self, call: &EndedCall<'_>, frequent: Option<&KeyOperation>) {
         self.requests += 1;
@@ -83,13 +83,13 @@ impl Journal {
             self.add_to_group(reason, call, &operation.key, HOT_KEY_STEP, Duration::ZERO);
         }
         let key = first.map_or(&[][..], |operation| &operation.key);
-        // A client cancels what it no longer needs.
+        // A canceled call is no failure: clients cancel what they no longer need.
         if !matches!(call.code, Code::Ok | Code::Cancelled) {
             self.add_to_group(Reason::Failed, call, key, 1, Duration::ZERO);
         }
         let is_list = |one: &&KeyOperation| one.kind == OperationKind::Range && !one.range_end.is_empty();
         let busy = call.took.saturating_sub(call.details.times.client);
-        // A response that its client never reads costs next to nothing.
+        // A large response counts only if it was read, because one that the client never reads costs almost nothing.
         let was_read = call.code == Code::Ok || busy > call.took / 10;
         if call.bytes() >= LARGE_RESPONSE
             && was_read
@@ -136,8 +136,7 @@ impl Journal {
         }
     }
 
-    /// Adds `requests` requests like `call` to their group. If the reason has many groups already, a new one is left out: a heavy
-    /// group is likely to have begun early.
+    /// Adds `requests` requests like `call` to their group. If the reason already has many groups, a new group is left out, since a heavy group has probably begun early.
     fn add_to_group(
         &mut self,
         reason: Reason,
@@ -158,8 +157,8 @@ impl Journal {
             }
         };
         let at = self.groups.iter().position(|(own, _)| *own == hash).or_else(|| {
-            let siblings = self.groups.iter().filter(|(_, group)| group.reason == reason as i32).count();
-            (siblings < 2 * GROUPS_PER_REASON).then(|| {
+            let same_reason = self.groups.iter().filter(|(_, group)| group.reason == reason as i32).count();
+            (same_reason < 2 * GROUPS_PER_REASON).then(|| {
                 self.groups.push((hash, call.new_group(reason, key)));
                 self.groups.len() - 1
             })
@@ -197,7 +196,7 @@ impl EndedCall<'_> {
         }
     }
 
-    /// The text of its error, or else the name of a code other than OK.
+    /// The call's error message, or else the name of its code. It is empty if the call has succeeded.
     fn error(&self) -> String {
         match self.headers.and_then(Status::from_header_map) {
             _ if self.code == Code::Ok => String::new(),
@@ -211,7 +210,7 @@ impl EndedCall<'_> {
             reason: reason.into(),
             client: Some(self.client()),
             method: self.method.name().to_owned(),
-            key: copied(key),
+            key: key_prefix(key),
             error: self.error(),
             ..RequestGroup::default()
         }
@@ -226,8 +225,8 @@ impl EndedCall<'_> {
             stages: Some(stages.in_seconds()),
             client: Some(self.client()),
             method: self.method.name().to_owned(),
-            key: first.map(|operation| copied(&operation.key)).unwrap_or_default(),
-            range_end: first.map(|operation| copied(&operation.range_end)).unwrap_or_default(),
+            key: first.map(|operation| key_prefix(&operation.key)).unwrap_or_default(),
+            range_end: first.map(|operation| key_prefix(&operation.range_end)).unwrap_or_default(),
             operations: self.details.operations.len() as i64,
             bytes: self.bytes() as i64,
             code: code_name(self.code).to_owned(),
@@ -240,7 +239,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(&bytes[..bytes.len().min(TEXT_BYTES)]).into_owned()
 }
 
-/// The beginning of a key. The key itself would keep the read buffer of its connection in memory.
-fn copied(key: &[u8]) -> Bytes {
+/// Copies the beginning of a key. A slice of the key would keep the read buffer of its connection in memory.
+fn key_prefix(key: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES)])
 }

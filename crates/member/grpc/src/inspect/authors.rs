@@ -10,14 +10,14 @@ use service::Call;
 
 use super::cluster;
 
-/// The lookups of one call. A process that has failed is not asked again, so it delays the call only once.
+/// The lookups of one call. A process that has failed is not queried again, so it delays the call only once.
 pub(super) struct Search<'a> {
     member: &'a Member,
     call: &'a Call,
     members: Vec<Process>,
-    /// None until a lookup needs them, since finding them costs a request to each member.
+    /// The replicas, or None until a lookup needs them. Finding them costs a request to each member.
     replicas: Option<Vec<Process>>,
-    /// By ID, as `name: reason`.
+    /// The processes that have failed, by ID, each as `name: reason`.
     failures: BTreeMap<u64, String>,
     /// Whether the last lookup has found all clients.
     is_complete: bool,
@@ -31,44 +31,44 @@ impl<'a> Search<'a> {
         Search { member, call, members, replicas: None, failures, is_complete: true }
     }
 
-    /// The clients that any process knows, by revision or lease. It returns as soon as all are known.
+    /// Returns the clients that this or any other process knows, by revision or lease ID. Returns as soon as all are found.
     pub(super) async fn find(&mut self, query: &AuthorQuery) -> BTreeMap<i64, Author> {
-        let mut found = query.known_to(self.member);
-        self.ask(self.members.clone(), query, &mut found).await;
+        let mut found = query.run_locally(self.member);
+        self.query_remote(self.members.clone(), query, &mut found).await;
         if query.without(&found).is_some() {
             if self.replicas.is_none() {
                 let sources = self.members.iter().filter(|one| !self.failures.contains_key(&one.id));
                 let replicas = cluster::replicas(self.member, self.call, sources).await;
-                // A replica that is gone stays listed for a day, and would delay each call.
+                // Silent replicas are not queried: one that is gone stays listed for a day, and would delay each call.
                 let silent = replicas.iter().filter(|one| one.is_silent);
                 self.failures.extend(silent.map(|one| (one.id, format!("{}: not reporting", one.name))));
                 self.replicas = Some(replicas);
             }
-            self.ask(self.replicas.clone().unwrap_or_default(), query, &mut found).await;
+            self.query_remote(self.replicas.clone().unwrap_or_default(), query, &mut found).await;
         }
         self.is_complete = query.without(&found).is_none();
         found
     }
 
-    /// The processes that could not be asked, each as `name: reason`. Empty if the last lookup did not need them.
+    /// The processes that could not be queried, each as `name: reason`. Empty if the last lookup did not need them.
     pub(super) fn unreachable(self) -> Vec<String> {
         let cluster = self.member.cluster();
-        // A learner serves no writes.
+        // A learner's failure is not reported, because a learner serves no writes.
         let is_needed = |id| !self.is_complete && cluster.members.get(&id).is_none_or(|one| !one.is_learner);
         self.failures.iter().filter(|(id, _)| is_needed(**id)).map(|(_, failure)| failure.clone()).collect()
     }
 
-    async fn ask(&mut self, processes: Vec<Process>, query: &AuthorQuery, found: &mut BTreeMap<i64, Author>) {
+    async fn query_remote(&mut self, processes: Vec<Process>, query: &AuthorQuery, found: &mut BTreeMap<i64, Author>) {
         let Some(rest) = &query.without(found) else { return };
         let Search { member, call, .. } = *self;
         let usable = processes.into_iter().filter(|one| !self.failures.contains_key(&one.id));
-        let ask = |process: Process| async move {
+        let query_remote = |process: Process| async move {
             let limit = cluster::timeout_for(member, call, &process);
-            (rest.ask(member, &process, call.credentials.token.as_deref(), limit).await, process)
+            (rest.query_remote(member, &process, call.credentials.token.as_deref(), limit).await, process)
         };
-        let mut asked = FuturesUnordered::from_iter(usable.map(ask));
+        let mut pending = FuturesUnordered::from_iter(usable.map(query_remote));
         while rest.without(found).is_some()
-            && let Some((result, Process { id, name, .. })) = asked.next().await
+            && let Some((result, Process { id, name, .. })) = pending.next().await
         {
             match result {
                 Ok(authors) => found.extend(authors),

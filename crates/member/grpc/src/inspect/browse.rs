@@ -1,4 +1,4 @@
-//! The key space as one user may see and change it, for the console.
+//! The RPCs `Browse` and `Permissions`, which show the console the keys that its user may read and write.
 
 use std::sync::Arc;
 
@@ -15,17 +15,17 @@ use service::access::Reader;
 use service::flow::Flow;
 use tonic::Status;
 
-use super::{LIMIT, apart, ttls};
+use super::{LIMIT, read_on_worker, ttls};
 use crate::status;
 
-/// The bytes of a value that an entry contains.
-const PREVIEW: usize = 256;
+/// How many bytes of its value an entry contains.
+const VALUE_PREFIX_BYTES: usize = 256;
 
 /// A page ends once this many bytes of values were read for it. Only one value is in memory at a time.
-const VALUES: i64 = 4 << 20;
+const MAX_VALUE_BYTES: i64 = 4 << 20;
 
 /// The most ranges that `Permissions` lists.
-const RANGES: usize = 20;
+const MAX_RANGES: usize = 20;
 
 pub(crate) async fn permissions(
     member: &Member,
@@ -41,7 +41,7 @@ pub(crate) async fn permissions(
         KeyRange::Key(key) => Some(EditableRange { key, range_end: Bytes::new() }),
         KeyRange::Empty => None,
     });
-    let editable = editable.take(RANGES).collect();
+    let editable = editable.take(MAX_RANGES).collect();
     Ok(PermissionsResponse { header: Some(member.header(0)), is_root: reader.is_root(member), editable })
 }
 
@@ -54,7 +54,7 @@ pub(crate) async fn browse(
     let readable = reader.permitted(&**member, Access::Read, &KeyRange::prefix(&request.prefix));
     let flow = Flow::of(&**member, call, &request.prefix);
     let shared = Arc::clone(member);
-    let response = apart(&flow, move || page(&shared, request, readable)).await?;
+    let response = read_on_worker(&flow, move || page(&shared, request, readable)).await?;
     let mut response = response.map_err(status::store)?;
     reader.check_again(&**member).map_err(status::of)?;
     let leases = response.entries.iter().map(|entry| entry.lease).filter(|lease| *lease != 0).collect();
@@ -96,7 +96,7 @@ fn page(
     };
     let mut read = 0;
     for part in found.parts {
-        if read >= VALUES {
+        if read >= MAX_VALUE_BYTES {
             response.next = part.name;
             break;
         }
@@ -122,23 +122,23 @@ fn locks(member: &Member, ranges: &[KeyRange]) -> i64 {
     locks
 }
 
-/// The entry of a key; none if it was deleted since it was listed.
+/// The entry of a key, or None if the key was deleted after it was listed.
 fn entry(member: &Member, key: Bytes) -> Result<Option<BrowseEntry>, ReadError> {
     let found = member.store().range(&RangeQuery::new(KeyRange::Key(key.clone())))?;
     let Some(pair) = found.records.first().map(|record| record.decode()) else { return Ok(None) };
     let object = kubernetes::render(&pair.value, Show::default());
     let is_secret = object.as_ref().is_some_and(|object| object.has_secrets);
-    let shown = if is_secret { 0 } else { pair.value.len().min(PREVIEW) };
+    let shown = if is_secret { 0 } else { pair.value.len().min(VALUE_PREFIX_BYTES) };
     Ok(Some(BrowseEntry {
         name: key,
         is_key: true,
         keys: 1,
-        // A slice would keep the whole value in memory.
+        // The bytes are copied, because a slice would keep the whole value in memory.
         value: Bytes::copy_from_slice(&pair.value[..shown]),
         value_size: pair.value.len() as i64,
         is_secret,
         kind: object.map(|object| kind(&object.yaml)).unwrap_or_default(),
-        time: member.moments().written(pair.mod_revision).unwrap_or(0),
+        time: member.time_index().written(pair.mod_revision).unwrap_or(0),
         lease: pair.lease,
         ttl: 0,
     }))
@@ -147,5 +147,5 @@ fn entry(member: &Member, key: Bytes) -> Result<Option<BrowseEntry>, ReadError> 
 /// The kind of a rendered object; empty if it is encrypted or damaged.
 fn kind(yaml: &str) -> String {
     let kind = yaml.lines().find_map(|line| line.strip_prefix("kind: "));
-    kind.unwrap_or_default().chars().take(PREVIEW).collect()
+    kind.unwrap_or_default().chars().take(VALUE_PREFIX_BYTES).collect()
 }

@@ -1,4 +1,4 @@
-//! The memory budget as operators see it: its size, who waits for it, and who was refused.
+//! Reports the memory budget to operators: its size, and the clients whose requests wait or were refused.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use server::Member;
 /// The most connections in a report.
 const CLIENTS: usize = 10;
 
-/// A few requests wait whenever there are more long reads than threads for them.
+/// The number of waiting requests from which that is reported. A few requests wait whenever there are more long reads than threads for them.
 const MANY_WAITING: i64 = 10;
 
 fn signed(number: impl TryInto<i64>) -> i64 {
@@ -53,7 +53,7 @@ pub(super) fn of(member: &Member) -> MemoryBudget {
     report
 }
 
-/// A sentence if requests were refused recently, and one if many wait.
+/// One message if requests were refused recently, and one if many are waiting.
 pub(super) fn advice(budget: &MemoryBudget) -> impl Iterator<Item = String> {
     let name = |client: &BudgetClient| match client.user.as_str() {
         "" => client.address.clone(),

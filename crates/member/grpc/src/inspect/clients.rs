@@ -17,20 +17,20 @@ pub(crate) async fn clients(
     call: &Call,
     request: ClientsRequest,
 ) -> Result<ClientsResponse, Status> {
-    let (member, observers, asked) = (&*handlers.member, Arc::clone(&handlers.observers), request.clone());
-    let mut all = server::report(member, move |member| of(member, &observers, &asked)).await;
+    let (member, observers, own_request) = (&*handlers.member, Arc::clone(&handlers.observers), request.clone());
+    let mut all = server::report(member, move |member| of(member, &observers, &own_request)).await;
     if request.whole_cluster {
         let own = std::mem::take(&mut all);
-        let Gathered { reports, missing } = cluster::ask_all(member, call, CLIENTS, &request, own).await;
+        let Gathered { reports, missing } = cluster::gather_reports(member, call, CLIENTS, &request, own).await;
         reports.into_iter().for_each(|(_, report)| all.add(report, request.connection_limit()));
         all.missing = missing;
     }
     Ok(ClientsResponse { header: Some(member.header(0)), ..all })
 }
 
-/// The connections of this process. It visits every watch, so call it off the shards.
+/// The connections of this process. It visits every watch, so do not call it on a shard.
 pub(super) fn of(member: &Member, observers: &Observers, request: &ClientsRequest) -> ClientsResponse {
-    // This marks the clients that do not read.
+    // The update also marks the clients that do not read their responses, which the descriptions below show.
     observers.history.update(member, &observers.load);
     let (range, limit) = (KeyRange::prefix(&request.prefix), request.connection_limit());
     let mut found = ClientsResponse::default();

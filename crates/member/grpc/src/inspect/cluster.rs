@@ -1,6 +1,6 @@
-//! Views of the whole cluster. The process that serves the request asks the others in parallel, and names those that did not report.
+//! Gathers reports from the whole cluster. The process that serves the client queries the others in parallel, and lists those that did not respond.
 //!
-//! A new view is a kind of report, an arm in [`report_to_peers`], and a call of [`ask_all`].
+//! To add a report, define its kind below, handle it in [`report_to_peers`], and request it with [`gather_reports`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,14 +29,14 @@ pub(super) const SETTINGS: u8 = 3;
 pub(super) const SLOW: u8 = 4;
 pub(super) const CLIENTS: u8 = 5;
 
-/// Each member contributes at least so many rows to the sum.
+/// The least row limit of each member's report for `cairn top`. It exceeds the usual limit, so that the sums are more exact.
 const ROWS_PER_MEMBER: u32 = 1_000;
 
-/// Those of a report on a new connection, with TCP's and TLS's handshakes and the proof of the cluster secret.
+/// The round trips of a report on a new connection, including the TCP and TLS handshakes and the proof of the cluster secret.
 const ROUND_TRIPS: u32 = 6;
 
-/// The round trip that is assumed between a replica and another process, which do not measure it: that between continents.
-const FAR: Duration = Duration::from_millis(250);
+/// The round-trip time that is assumed to or from a replica, where none is measured. It is that between two continents.
+const ASSUMED_ROUND_TRIP: Duration = Duration::from_millis(250);
 
 /// Makes the member respond to the requests of this module.
 pub(crate) fn report_to_peers(member: &Member, observers: Arc<Observers>) {
@@ -72,24 +72,24 @@ pub(super) fn timeout_for(member: &Member, call: &Call, process: &Process) -> Du
         return peer_timeout(member, call);
     }
     let left = call.deadline.map(|deadline| deadline.saturating_sub(member.now()));
-    timeout_within(member.config().duties.election_timeout + ROUND_TRIPS * FAR, left)
+    timeout_within(member.config().duties.election_timeout + ROUND_TRIPS * ASSUMED_ROUND_TRIP, left)
 }
 
-/// Half of the caller's time is left for the response. A busy peer gets a second in any case.
+/// Limits a timeout to half of the time that the caller has `left`, so that the response arrives in time. A peer always gets at least a second.
 fn timeout_within(wanted: Duration, left: Option<Duration>) -> Duration {
     wanted.min(left.unwrap_or(Duration::MAX) / 2).max(Duration::from_secs(1))
 }
 
 /// The reports of one kind from the whole cluster.
 pub(super) struct Gathered<R> {
-    /// Each with the name of its process, in the order of the names.
+    /// The reports, each with the name of its process, sorted by name.
     pub(super) reports: Vec<(String, R)>,
-    /// The members and replicas that have sent none, each as `name: reason`.
+    /// The members and replicas that have sent no report, each as `name: reason`.
     pub(super) missing: Vec<String>,
 }
 
-/// Asks all other members and replicas for a report of this kind, and adds `own`. It needs no quorum.
-pub(super) async fn ask_all<R: Message + Default>(
+/// Requests a report of this kind from all other members and replicas, and adds `own`. It needs no quorum.
+pub(super) async fn gather_reports<R: Message + Default>(
     member: &Member,
     call: &Call,
     kind: u8,
@@ -97,12 +97,12 @@ pub(super) async fn ask_all<R: Message + Default>(
     own: R,
 ) -> Gathered<R> {
     let members = Process::other_members(member);
-    let ask =
+    let fetch_from =
         |process: Process| async move { (fetch(member, call, &process, kind, request).await, process.name) };
-    let of_members = join_all(members.clone().into_iter().map(ask));
+    let of_members = join_all(members.clone().into_iter().map(fetch_from));
     let of_replicas = async {
         let sources = members.iter().filter(|one| may_be_connected(member, one));
-        join_all(replicas(member, call, sources).await.into_iter().map(ask)).await
+        join_all(replicas(member, call, sources).await.into_iter().map(fetch_from)).await
     };
     let (of_members, of_replicas) = join(of_members, of_replicas).await;
     let mut all = Gathered { reports: vec![(member.config().duties.name.clone(), own)], missing: Vec::new() };
@@ -116,7 +116,7 @@ pub(super) async fn ask_all<R: Message + Default>(
     all
 }
 
-/// False for a member to which this member has no connection. A replica keeps none, so it cannot tell.
+/// False if this member has no connection to the member `other`. A replica keeps no such connections, so it always returns true.
 pub(super) fn may_be_connected(member: &Member, other: &Process) -> bool {
     member.replication.is_replica() || member.active_since(other.id).is_some()
 }
@@ -170,7 +170,7 @@ pub(crate) async fn members(
             is_reachable: true,
             ..MemberReport::default()
         };
-        return Ok(diagnosed(member, vec![itself]));
+        return Ok(with_causes(member, vec![itself]));
     }
     let cluster = member.cluster();
     let overview = async |id: u64| -> Result<OverviewResponse, ReportError> {
@@ -190,18 +190,18 @@ pub(crate) async fn members(
         is_reachable: matches!(overview, Ok(_) | Err(ReportError::Unsupported | ReportError::Forbidden)),
         overview: overview.ok(),
     });
-    Ok(diagnosed(member, reports.collect()))
+    Ok(with_causes(member, reports.collect()))
 }
 
-/// Adds the causes of the members' problems.
-fn diagnosed(member: &Member, members: Vec<MemberReport>) -> MembersResponse {
+/// Builds the response from the members' reports, and adds the root causes of their problems.
+fn with_causes(member: &Member, members: Vec<MemberReport>) -> MembersResponse {
     let cluster = member.cluster();
     let ids = Vec::from_iter(members.iter().map(|one| format!("{:x}", one.id)));
     let mut reports = Vec::from_iter(members.iter().zip(&ids).map(|(one, id)| Report {
         id: one.id,
         name: if one.name.is_empty() { id } else { &one.name },
         peer_urls: cluster.members.get(&one.id).map_or(&[], |listed| &listed.peer_urls),
-        said: one.overview.as_ref().ok_or(&one.error),
+        overview: one.overview.as_ref().ok_or(&one.error),
         is_reachable: one.is_reachable,
     }));
     reports.sort_by_key(|report| report.name);
@@ -218,7 +218,7 @@ pub(super) async fn top_of_all(
     let each =
         TopRequest { limit: request.limit.max(ROWS_PER_MEMBER), whole_cluster: false, ..request.clone() };
     let own = top::top(member, load, &each)?;
-    let Gathered { reports: named, mut missing } = ask_all(member, call, TOP, &each, own).await;
+    let Gathered { reports: named, mut missing } = gather_reports(member, call, TOP, &each, own).await;
     let mut reports = Vec::new();
     for (name, report) in named {
         match report.prefix == request.prefix {
@@ -235,7 +235,7 @@ pub(super) async fn top_of_all(
 fn add_up(reports: &[TopResponse], limit: usize) -> TopResponse {
     let seconds = reports.iter().map(|report| report.seconds).fold(0.0, f64::max);
     let mut total = TopRow::default();
-    // The error of a row is first counted relative to that of a name without a row.
+    // A row's `error` is the number of calls that it may lack. It is first summed relative to the error of an unlisted name, which is added to all rows at the end.
     let mut rows: BTreeMap<(&str, &[u8]), TopRow> = BTreeMap::new();
     for report in reports {
         let scale = if report.seconds > 0.0 { seconds / report.seconds } else { 1.0 };

@@ -13,12 +13,12 @@ use service::access::{LongCall, Right};
 use service::flow::Flow;
 use tonic::Status;
 
-use super::{ANSWER, apart, flow};
+use super::{RESPONSE_BYTES, read_on_worker, flow};
 use crate::messages::{RpcOutput, framed};
 use crate::{outgoing, status};
 
-/// The memory of a response as it is read, decoded and encoded.
-const PART: usize = 4 << 20;
+/// The memory that is reserved for one response, which is read, decoded and encoded.
+const RESPONSE_MEMORY: usize = 4 << 20;
 
 /// Serves the stream one response at a time, each once there is memory for it.
 pub(crate) async fn diff(
@@ -31,53 +31,53 @@ pub(crate) async fn diff(
         return Err(status::etcd(Etcd::EmptyKey));
     }
     let current = member.store().current_revision();
-    let revision = |asked: i64| if asked <= 0 { current } else { asked };
+    let revision = |requested: i64| if requested <= 0 { current } else { requested };
     let query = DifferencesQuery {
         range: KeyRange::from_request(&request.key, &request.range_end),
         from: revision(request.from_revision),
         to: revision(request.to_revision),
         keys_only: request.keys_only,
-        bytes: ANSWER,
+        bytes: RESPONSE_BYTES,
     };
     for revision in [query.from, query.to] {
         service::floors::check_not_skipped(&**member, revision).map_err(status::of)?;
     }
-    let differing = Differing {
+    let state = DiffStream {
         member: Arc::clone(member),
         caller,
         flow: flow(member, call),
         range_end: request.range_end,
         next: Some(query),
     };
-    let body = outgoing::body(futures_util::stream::unfold(differing, |mut differing| async move {
-        let query = differing.next.take()?;
-        let answer = differing.part(query).await;
-        Some((answer, differing))
+    let body = outgoing::body(futures_util::stream::unfold(state, |mut state| async move {
+        let query = state.next.take()?;
+        let response = state.part(query).await;
+        Some((response, state))
     }));
     Ok(RpcOutput::Body(body))
 }
 
-/// A call of `Diff` between two answers.
-struct Differing {
+/// The state of a `Diff` stream between two responses.
+struct DiffStream {
     member: Arc<Member>,
     caller: LongCall,
     flow: Flow,
     range_end: Bytes,
-    /// None after the last answer.
+    /// The query for the next response, or None after the last one.
     next: Option<DifferencesQuery>,
 }
 
-impl Differing {
+impl DiffStream {
     async fn part(&mut self, query: DifferencesQuery) -> Result<Bytes, Status> {
-        let permit = self.flow.reserve(Resource::Parts, PART, 0).await?;
+        let permit = self.flow.reserve(Resource::Parts, RESPONSE_MEMORY, 0).await?;
         self.flow = self.flow.clone().started();
-        Ok(outgoing::charge(framed(&self.answer(query).await?)?, permit))
+        Ok(outgoing::charge(framed(&self.response(query).await?)?, permit))
     }
 
-    async fn answer(&mut self, query: DifferencesQuery) -> Result<DiffResponse, Status> {
+    async fn response(&mut self, query: DifferencesQuery) -> Result<DiffResponse, Status> {
         self.caller.check_again(&*self.member).map_err(status::of)?;
         let store = self.member.store().clone();
-        let (query, found) = apart(&self.flow, move || {
+        let (query, found) = read_on_worker(&self.flow, move || {
             let found = store.differences(&query);
             (query, found)
         })
@@ -85,7 +85,7 @@ impl Differing {
         let found = found.map_err(status::store)?;
         let decoded = |record: Option<Record>| record.map(|record| record.decode());
         let differences = found.found.into_iter();
-        let answer = DiffResponse {
+        let response = DiffResponse {
             header: Some(self.member.header(0)),
             differences: differences
                 .map(|one| Difference { before: decoded(one.before), after: decoded(one.after) })
@@ -95,6 +95,6 @@ impl Differing {
         };
         let range = |from| KeyRange::from_request(&from, &self.range_end);
         self.next = found.next.map(|from| DifferencesQuery { range: range(from), ..query });
-        Ok(answer)
+        Ok(response)
     }
 }

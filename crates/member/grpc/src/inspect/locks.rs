@@ -1,5 +1,4 @@
-//! Locks and elections, as the services for them and etcd's client library write them: a key below the name for each session,
-//! with the session's lease in its name. The oldest one holds.
+//! The `Locks` RPC, which lists locks and elections. The Lock and Election services and etcd's client library store them in the same way: each session has the key `name/LEASE`, with its lease ID in hexadecimal. The oldest key holds the lock, and the others wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,21 +17,20 @@ use super::ttls;
 const MAX_SESSIONS: usize = 100_000;
 
 /// The most bytes of values that are read.
-const VALUES: usize = 1 << 20;
+const MAX_VALUE_BYTES: usize = 1 << 20;
 
 /// The most authors that are looked up.
-const AUTHORS: usize = 1_000;
+const MAX_AUTHORS: usize = 1_000;
 
-/// Fills in the clients that created the keys, or else those that renew their leases; those of the holders first. Returns the
-/// processes that could not be asked.
+/// Fills in the client of each key: the client that created the key, or else the one that renews its lease. Holders are looked up before waiters. Returns the processes that could not be queried.
 pub(super) async fn add_authors(member: &Member, call: &Call, locks: &mut [Lock]) -> Vec<String> {
     let holders = locks.iter().filter_map(|lock| lock.waiters.first());
     let others = locks.iter().flat_map(|lock| lock.waiters.iter().skip(1));
-    let asked = Vec::from_iter(holders.chain(others).take(AUTHORS));
-    let revisions = Vec::from_iter(asked.iter().map(|one| one.create_revision));
+    let sessions_to_look_up = Vec::from_iter(holders.chain(others).take(MAX_AUTHORS));
+    let revisions = Vec::from_iter(sessions_to_look_up.iter().map(|one| one.create_revision));
     let mut search = Search::new(member, call);
     let authors = search.find(&AuthorQuery::writers(member, revisions)).await;
-    let unknown = asked.iter().filter(|one| !authors.contains_key(&one.create_revision));
+    let unknown = sessions_to_look_up.iter().filter(|one| !authors.contains_key(&one.create_revision));
     let leases = BTreeSet::from_iter(unknown.map(|one| one.lease));
     let renewers = search.find(&AuthorQuery::renewers(member, Vec::from_iter(leases))).await;
     for waiter in locks.iter_mut().flat_map(|lock| &mut lock.waiters) {
@@ -41,7 +39,7 @@ pub(super) async fn add_authors(member: &Member, call: &Call, locks: &mut [Lock]
     search.unreachable()
 }
 
-/// Fills in the remaining times that only the leader knows, those of the holders first.
+/// Fills in the remaining TTLs, which only the leader knows. Those of holders are requested first.
 pub(super) async fn add_leaders_ttls(member: &Arc<Member>, call: &Call, locks: &mut [Lock]) {
     let waiters = locks.iter().flat_map(|lock| lock.waiters.iter().enumerate());
     let mut unknown: Vec<(bool, i64)> = waiters
@@ -72,7 +70,7 @@ pub(super) fn of(member: &Member, prefix: &Bytes, limit: usize) -> Result<LocksR
         }
     });
     let more = found.len() > limit || sessions == MAX_SESSIONS;
-    let mut left = VALUES;
+    let mut left = MAX_VALUE_BYTES;
     let mut locks = Vec::new();
     for (name, mut waiters) in found.into_iter().take(limit) {
         waiters.sort_by_key(|(_, info)| info.create_revision);
@@ -82,13 +80,13 @@ pub(super) fn of(member: &Member, prefix: &Bytes, limit: usize) -> Result<LocksR
             name,
             waiters: waiters.collect::<Result<_, _>>()?,
             acquired_revision: acquired.unwrap_or(0),
-            acquired_time: acquired.and_then(|revision| member.moments().written(revision)).unwrap_or(0),
+            acquired_time: acquired.and_then(|revision| member.time_index().written(revision)).unwrap_or(0),
         });
     }
     Ok(LocksResponse { header: Some(member.header(revision)), locks, more, unreachable: Vec::new() })
 }
 
-/// The first revision at which the key of revision `created` was the oldest below a name. None if that is compacted.
+/// The revision at which the key that was created at `created` became the oldest below `name`, found by binary search. Returns None if that revision is compacted.
 fn acquired_at(store: &Store, name: &[u8], created: i64, current: i64) -> Option<i64> {
     let range = KeyRange::prefix(&Bytes::from([name, b"/"].concat()));
     let holds = |revision| store.all_keys(&range, revision, |key| key.create_revision >= created).ok();
@@ -117,6 +115,6 @@ fn waiter(member: &Member, key: Bytes, info: &KeyInfo, left: &mut usize) -> Resu
     }
     let ttl = ttl.map_or(ttls::UNKNOWN, |left| left.remaining);
     let KeyInfo { lease, create_revision, .. } = *info;
-    let time = member.moments().written(create_revision).unwrap_or(0);
+    let time = member.time_index().written(create_revision).unwrap_or(0);
     Ok(Waiter { key, lease, ttl, create_revision, value, time, author: None })
 }

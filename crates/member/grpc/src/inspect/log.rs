@@ -9,10 +9,10 @@ use service::Call;
 use tonic::Status;
 
 use super::authors::Search;
-use super::{ANSWER, apart, flow, limit};
+use super::{RESPONSE_BYTES, read_on_worker, flow, limit};
 use crate::status;
 
-/// The prefixes and kinds of a filter. Each is compared with every key that is read.
+/// The most excluded prefixes and kinds in a filter. There is a limit because each is compared with every key that is read.
 const MAX_CONDITIONS: usize = 256;
 
 pub(crate) async fn log(
@@ -36,10 +36,10 @@ pub(crate) async fn log(
     if request.to_revision > current {
         return Err(status::etcd(Etcd::FutureRev));
     }
-    let read = move || change_log::page(&store, &request, current, (limit(request.limit), ANSWER));
-    let mut response = apart(&flow, read).await?.map_err(status::store)?;
+    let read = move || change_log::page(&store, &request, current, (limit(request.limit), RESPONSE_BYTES));
+    let mut response = read_on_worker(&flow, read).await?.map_err(status::store)?;
     for entry in &mut response.entries {
-        entry.time = member.moments().written(entry.revision).unwrap_or(0);
+        entry.time = member.time_index().written(entry.revision).unwrap_or(0);
         if let Some(end) = member.authors.lease_end(entry.revision) {
             (entry.lease, entry.lease_expired) = (end.lease, end.has_expired);
         }

@@ -1,4 +1,4 @@
-//! A member at a glance.
+//! Builds the overview of a member or replica, which `cairn status`, the console and the metrics show: its figures, and the problems that follow from them.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -13,22 +13,22 @@ use super::problems;
 /// Reads what the member knows of itself and of the others.
 pub(super) fn of(member: &Member) -> OverviewResponse {
     let leases = member.lessor().lock().len() as i64;
-    OverviewResponse { leases, ..judged(member, member.raft().is_leader()) }
+    OverviewResponse { leases, ..with_problems(member, member.raft().is_leader()) }
 }
 
 /// The metrics in Prometheus' format, with the problems of the overview. It takes neither Raft's lock nor that of the leases.
 pub fn scrape(member: &Member, caller: api::access::Caller) -> Vec<u8> {
-    server::scrape(member, &judged(member, false).problems, caller)
+    server::scrape(member, &with_problems(member, false).problems, caller)
 }
 
-/// Renews the problems that this replica reports to its source.
+/// Updates the problems that this replica reports to its source.
 pub(crate) fn examine_replica(member: &Member) {
     let overview = figures(member, false);
     let revoked = overview.certificates.as_ref().and_then(|all| all.revoked);
     server::standby::report(member, problems::of_replica(member, &overview), revoked);
 }
 
-fn judged(member: &Member, with_progress: bool) -> OverviewResponse {
+fn with_problems(member: &Member, with_progress: bool) -> OverviewResponse {
     let mut overview = figures(member, with_progress);
     overview.problems = problems::of(member, &overview);
     overview.advice = overview.problems.iter().map(|one| one.text.clone()).collect();
@@ -86,7 +86,7 @@ fn figures(member: &Member, with_progress: bool) -> OverviewResponse {
     }
 }
 
-/// How the scheduled backups go, which only the leader knows. Other members report only their settings.
+/// The status of the scheduled backups, which only the leader knows. Other members report only whether backups are encrypted.
 fn backup(member: &Member) -> Option<Backup> {
     let is_encrypted = Some(member.config().backup.as_ref()?.keys.encrypts());
     if !member.raft().is_leader() {

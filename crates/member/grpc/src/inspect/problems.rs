@@ -12,40 +12,40 @@ use api::tenants::WARN_PERCENT;
 use mvcc::KeyRange;
 use server::{AutoCompaction, Member};
 
-/// Entries that another member may lack. One that is further behind has a slow disk or network, or has just come back.
-const BEHIND: u64 = 5_000;
+/// How many entries another member may lack before that is a problem. A member that is further behind has a slow disk or network, or has just restarted.
+const MAX_LAG: u64 = 5_000;
 
-/// Free space that the log and a copy of the store need.
-const SPARE: u64 = 1 << 30;
+/// The free disk space that should remain for the WAL, in addition to the room for a copy of the database.
+const WAL_RESERVE: u64 = 1 << 30;
 
-/// Old versions below this size are not worth a word.
-const OLD: u64 = 64 << 20;
+/// The size of old versions below which a missing compaction is not reported.
+const MIN_OLD_BYTES: u64 = 64 << 20;
 
-/// Free space for two more segments of the WAL.
+/// The free space below which a disk counts as nearly full: that of two more WAL segments.
 const NEARLY_FULL: u64 = 128 << 20;
 
 /// For how long lost lines of the access log are reported.
 const LOSS_REPORTED: Duration = Duration::from_secs(900);
 
 #[derive(Default)]
-struct Found(Vec<Problem>);
+struct Problems(Vec<Problem>);
 
-impl Found {
+impl Problems {
     fn add(&mut self, kind: Kind, texts: impl IntoIterator<Item = impl Into<String>>) {
         self.0.extend(texts.into_iter().map(|text| kind.with(text)));
     }
 
-    /// The same for texts whose next step changes a setting.
+    /// Like `add`, for problems whose next step is to change a setting.
     fn add_setting(&mut self, kind: Kind, texts: impl IntoIterator<Item = impl Into<String>>) {
         self.0.extend(texts.into_iter().map(|text| kind.with(text).by_setting()));
     }
 }
 
-/// All that is wrong, or will be: the worst first.
+/// All current and imminent problems of this process, the most severe first.
 pub(super) fn of(member: &Member, overview: &OverviewResponse) -> Vec<Problem> {
-    let mut found = Found::default();
-    for judge in [availability, standby, storage, authentication, credentials, process, history] {
-        judge(member, overview, &mut found);
+    let mut found = Problems::default();
+    for check in [availability, standby, storage, authentication, credentials, process, history] {
+        check(member, overview, &mut found);
     }
     if let Some(older) = member.scheduled_backups.unrestored() {
         found.add(if older.is_own { Kind::BackupNotRestored } else { Kind::OlderBackups }, Some(older.text));
@@ -63,32 +63,32 @@ pub(super) fn of(member: &Member, overview: &OverviewResponse) -> Vec<Problem> {
     found.0
 }
 
-/// The problems of a replica that the members neither share nor see.
+/// The problems that concern only this replica, and that the members cannot see.
 pub(super) fn of_replica(member: &Member, overview: &OverviewResponse) -> Vec<Problem> {
-    let mut found = Found::default();
-    for judge in [standby, storage, process] {
-        judge(member, overview, &mut found);
+    let mut found = Problems::default();
+    for check in [standby, storage, process] {
+        check(member, overview, &mut found);
     }
     found.0
 }
 
-fn standby(member: &Member, _: &OverviewResponse, found: &mut Found) {
+fn standby(member: &Member, _: &OverviewResponse, found: &mut Problems) {
     found.0.extend(server::standby_advice(member));
     found.add(Kind::StandbyUnusable, server::standby::mistakes(member));
 }
 
-fn availability(member: &Member, overview: &OverviewResponse, found: &mut Found) {
+fn availability(member: &Member, overview: &OverviewResponse, found: &mut Problems) {
     found.0.extend(overview.fence.as_ref().map(about_fence));
-    if let Some(obstacle) = server::replica_obstacle(member) {
+    if let Some(obstacle) = server::replica_lag_reason(member) {
         let served = if member.gate().is_closed() { "No keys" } else { "Only serializable reads" };
         found.add(Kind::ReplicaBehind, [format!("{served} are served, because {obstacle}.")]);
     } else if overview.leader == 0 {
         found.0.push(Kind::NoLeader.advise("There is no leader, so nothing can be written."));
     }
-    found.add(Kind::VoteWithheld, server::voting_obstacle(member));
+    found.add(Kind::VoteWithheld, server::withheld_vote_reason(member));
     found.0.extend(overview.alarms.iter().filter_map(|alarm| about_alarm(member, alarm)));
     if !member.alarms().corrupt() {
-        found.0.extend(about_standing(member));
+        found.0.extend(about_consistency(member));
     }
     for peer in &overview.peers {
         let name = name(member, peer.id);
@@ -111,7 +111,7 @@ fn availability(member: &Member, overview: &OverviewResponse, found: &mut Found)
     }
 }
 
-fn storage(member: &Member, overview: &OverviewResponse, found: &mut Found) {
+fn storage(member: &Member, overview: &OverviewResponse, found: &mut Problems) {
     if let Some(damage) = member.damage() {
         let text =
             format!("This member's data are damaged. {} The damage: {damage}", server::damage_advice(member));
@@ -138,7 +138,7 @@ fn storage(member: &Member, overview: &OverviewResponse, found: &mut Found) {
     if let Some((directory, free)) = server::disks_free(member).find(|(_, free)| *free < NEARLY_FULL) {
         let fact = format!("The disk has {} left for --{directory}-dir.", binary_size(free));
         found.0.push(Kind::DiskNearlyFull.advise(fact));
-    } else if let Some(free) = server::disk_free(member).filter(|free| *free < copy / 4 * 5 + SPARE) {
+    } else if let Some(free) = server::disk_free(member).filter(|free| *free < copy / 4 * 5 + WAL_RESERVE) {
         found.0.push(Kind::DiskSpaceLow.advise(format!(
             "The disk has {} left. That may be too little for the WAL and for the copy of the database \
              that a defragmentation writes.",
@@ -147,7 +147,7 @@ fn storage(member: &Member, overview: &OverviewResponse, found: &mut Found) {
     }
 }
 
-fn authentication(member: &Member, _: &OverviewResponse, found: &mut Found) {
+fn authentication(member: &Member, _: &OverviewResponse, found: &mut Problems) {
     if let Some(advice) = server::password_advice(member) {
         found.add(Kind::PasswordIgnored, [advice]);
     } else if member.auth().read(|store| !store.is_enabled() && !store.users().is_empty()) {
@@ -156,8 +156,8 @@ fn authentication(member: &Member, _: &OverviewResponse, found: &mut Found) {
     }
 }
 
-/// Whether the members can prove to each other that they are peers.
-fn credentials(member: &Member, _: &OverviewResponse, found: &mut Found) {
+/// Reports a problem if the members need a peer credential, and have none.
+fn credentials(member: &Member, _: &OverviewResponse, found: &mut Problems) {
     let settings = &member.config().duties;
     let needs_peers = settings.auto_replace || member.cluster().members.len() > 1;
     if needs_peers && controllers::calls::lacks_credential(member) {
@@ -174,7 +174,7 @@ fn credentials(member: &Member, _: &OverviewResponse, found: &mut Found) {
     }
 }
 
-fn process(member: &Member, overview: &OverviewResponse, found: &mut Found) {
+fn process(member: &Member, overview: &OverviewResponse, found: &mut Problems) {
     found.0.extend(server::waits(member));
     if member.memory().budget().is_short() {
         let text = "The process has nearly reached its --memory-limit, or exceeds it, so it admits fewer \
@@ -201,8 +201,8 @@ fn process(member: &Member, overview: &OverviewResponse, found: &mut Found) {
     }
 }
 
-/// Tenants and old versions.
-fn history(member: &Member, overview: &OverviewResponse, found: &mut Found) {
+/// Finds the problems of tenants, of kept history and of uncompacted old versions.
+fn history(member: &Member, overview: &OverviewResponse, found: &mut Problems) {
     for tenant in &overview.tenants {
         found
             .0
@@ -213,7 +213,7 @@ fn history(member: &Member, overview: &OverviewResponse, found: &mut Found) {
         let (user, command) = (&overlap.outer.user, overlap.command());
         let problem =
             Kind::TenantsOverlap.with(format!("The {overlap}, so user {user} gets the keys of both."));
-        // Not as the problem's command, to which `status` and the console add a `--user` that would name the tenant's user.
+        // The command is only in the text. `cairn status` and the console would add their own `--user` to a problem's command, and this command would read that as the tenant's user.
         let step = format!("Run `{command}`, after moving any of its keys that lie outside that prefix.");
         found.0.push(problem.instead(step).about(&overlap.outer.name));
     }
@@ -229,7 +229,7 @@ fn history(member: &Member, overview: &OverviewResponse, found: &mut Found) {
     let is_kept = member.cluster().tenancy.highest_floor() > member.store().compact_revision();
     if member.config().duties.auto_compaction == AutoCompaction::Off
         && !is_kept
-        && sizes.old_bytes() > OLD.max(4 * sizes.bytes)
+        && sizes.old_bytes() > MIN_OLD_BYTES.max(4 * sizes.bytes)
     {
         let problem = Kind::NotCompacted.with(format!(
             "Old versions of keys occupy {}, and the current keys only {}. Compact, or set --auto-compaction-retention.",
@@ -261,7 +261,7 @@ fn about_alarm(member: &Member, alarm: &AlarmMember) -> Option<Problem> {
             &who,
             "Nothing was written since the restore, so the alarm may have come with the restored data.",
         ),
-        AlarmType::Corrupt => about_other_data(member, alarm.member_id, ", and writes are refused"),
+        AlarmType::Corrupt => about_diverged_member(member, alarm.member_id, ", and writes are refused"),
         AlarmType::None if alarm.alarm == apply::REPAIR_BLOCKED => Kind::DataDamaged
             .with(format!(
                 "Member {who} is damaged, and its repair is blocked or --auto-repair is not set. The \
@@ -272,7 +272,7 @@ fn about_alarm(member: &Member, alarm: &AlarmMember) -> Option<Problem> {
     })
 }
 
-/// No member can tell whether the cause of such an alarm is in the restored data.
+/// The problem for a CORRUPT alarm that may have come with restored data. No member can determine whether those data are really corrupt, so the operator must check.
 fn about_restored_alarm(who: &str, origin: &str) -> Problem {
     Kind::DataDiffers
         .with(format!("Writes are refused because of the alarm CORRUPT of member {who}. {origin}"))
@@ -280,14 +280,14 @@ fn about_restored_alarm(who: &str, origin: &str) -> Problem {
         .run("cairn alarm disarm")
 }
 
-/// The differences that this member has found without an alarm.
-fn about_standing(member: &Member) -> Vec<Problem> {
-    let standing = controllers::corruption::standing(member);
-    if standing.is_outvoted {
-        return vec![about_other_data(member, member.id(), ", so it serves no keys")];
+/// The differences between members' data that this member has found, for the time in which no CORRUPT alarm is raised.
+fn about_consistency(member: &Member) -> Vec<Problem> {
+    let consistency_status = controllers::corruption::consistency_status(member);
+    if consistency_status.is_diverged {
+        return vec![about_diverged_member(member, member.id(), ", so it serves no keys")];
     }
-    let about = |id: &u64| match standing.is_confirmed {
-        true => about_other_data(member, *id, ""),
+    let about = |id: &u64| match consistency_status.is_confirmed {
+        true => about_diverged_member(member, *id, ""),
         false => {
             let (own, other) = (name(member, member.id()), name(member, *id));
             let (one, other) = ((&own).min(&other), (&own).max(&other));
@@ -301,11 +301,11 @@ fn about_standing(member: &Member) -> Vec<Problem> {
                 )
         }
     };
-    standing.differing.iter().map(about).collect()
+    consistency_status.differing.iter().map(about).collect()
 }
 
-/// A majority has outvoted this member, so its removal loses nothing. But that would keep it from repairing itself.
-fn about_other_data(member: &Member, id: u64, consequence: &str) -> Problem {
+/// The problem for the member `id`, whose data have diverged from the majority's. Removing it loses nothing, but would prevent its automatic repair, so the advice depends on `--auto-repair`.
+fn about_diverged_member(member: &Member, id: u64, consequence: &str) -> Problem {
     let fact = format!("Member {} has different data from the other members{consequence}.", name(member, id));
     let removal = controllers::joining::removal(&member.cluster(), id);
     let by_hand = format!("run {removal}, and add the member again with an empty data directory");
@@ -374,8 +374,7 @@ fn about_fence(Fence { replica_name: name, is_final, is_failover, .. }: &Fence) 
     }
 }
 
-/// Machines that never joined are in no member list, so nothing else misses them. A cluster that tolerates a failure may have shrunk
-/// on purpose, and kept its flags.
+/// Warns if `--join` lists more machines than there are members. Machines that never joined are in no member list, so no other check notices them. With three or more members there is no warning: the cluster may have shrunk on purpose, and kept its flags.
 fn about_missing_machines(members: usize, machines: usize) -> Option<String> {
     let state = match members {
         1 => "This is the only member",
@@ -397,7 +396,7 @@ fn about_peer(member: &Member, overview: &OverviewResponse, peer: &Peer) -> Opti
         let error =
             member.peers().dial_failure(peer.id).map(|error| format!(" ({error})")).unwrap_or_default();
         let urls = member.cluster().members.get(&peer.id)?.peer_urls.join(",");
-        // A removal needs a quorum.
+        // A removal is suggested only while there is a leader, because it needs a quorum.
         let removal = match overview.leader {
             0 => String::new(),
             _ => format!(
@@ -418,12 +417,12 @@ fn about_peer(member: &Member, overview: &OverviewResponse, peer: &Peer) -> Opti
         )));
     }
     let behind = overview.committed_index.saturating_sub(peer.matched_index);
-    (peer.matched_index > 0 && behind > BEHIND).then(|| {
+    (peer.matched_index > 0 && behind > MAX_LAG).then(|| {
         Kind::MemberBehind.advise(format!("Member {who} is {behind} Raft log entries behind the leader."))
     })
 }
 
-/// A member that was never started has only its ID.
+/// The name of a member, or its ID if it has never started or is unknown.
 fn name(member: &Member, id: u64) -> String {
     match member.cluster().members.get(&id).map(|member| member.name.as_str()) {
         None | Some("") => format!("{id:x}"),

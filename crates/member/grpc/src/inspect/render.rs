@@ -11,7 +11,7 @@ use service::Call;
 use service::access::Reader;
 use tonic::Status;
 
-use super::apart;
+use super::read_on_worker;
 use crate::status;
 
 pub(crate) async fn render(
@@ -23,7 +23,7 @@ pub(crate) async fn render(
     if key.is_empty() {
         return Err(status::etcd(Etcd::EmptyKey));
     }
-    // Behind a load balancer the client may have seen the revision on another member.
+    // A revision that this member lacks needs a read round: behind a load balancer, the client may have seen it on another member.
     if revision <= 0 || revision > member.store().current_revision() {
         member.linearize().await.map_err(status::server)?;
     }
@@ -33,7 +33,7 @@ pub(crate) async fn render(
     let reader = Reader::of(member, call, &[Need::Keys(Access::Read, &key, &[])]).map_err(status::of)?;
     let (store, floor) = (member.store().clone(), reader.floor(member).unwrap_or(-1));
     let flow = service::flow::Flow::of(member, call, &key);
-    let rendered = apart(&flow, move || {
+    let rendered = read_on_worker(&flow, move || {
         let before = if revision > 0 { revision.max(floor) + 1 } else { 0 };
         let limit = 1 + usize::from(with_previous);
         let found = store.versions(&VersionsQuery { key: &key, before, limit, records: Some(usize::MAX) })?;

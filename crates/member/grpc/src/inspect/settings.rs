@@ -7,8 +7,8 @@ use tonic::Status;
 
 use super::cluster::{self, SETTINGS};
 
-/// The flags that a replica uses only after its promotion, and that have other defaults there.
-const OF_MEMBERS: [&str; 2] = ["auto-promote", "auto-replace"];
+/// The flags that are not shown on a replica. It uses them only after its promotion, and has other defaults for them.
+const MEMBER_ONLY_FLAGS: [&str; 2] = ["auto-promote", "auto-replace"];
 
 pub(crate) async fn settings(
     member: &Member,
@@ -17,17 +17,17 @@ pub(crate) async fn settings(
 ) -> Result<SettingsResponse, Status> {
     let mut response = of(member);
     if request.whole_cluster {
-        let all = cluster::ask_all(member, call, SETTINGS, &SettingsRequest::default(), response).await;
+        let all = cluster::gather_reports(member, call, SETTINGS, &SettingsRequest::default(), response).await;
         response = api::settings::compare(all.reports, all.missing);
     }
     Ok(SettingsResponse { header: Some(member.header(0)), ..response })
 }
 
-/// The flags of this process. A start can decide some values after the flags are read, as when it joins a cluster.
+/// The flags of this process. Some values are read from the running member, because a start can change them after the flags are parsed, as when it joins a cluster.
 pub(super) fn of(member: &Member) -> SettingsResponse {
     let (config, duties) = (member.config(), &member.config().duties);
     let mut settings = config.flags.0.clone();
-    settings.retain(|one| !member.replication.is_replica() || !OF_MEMBERS.contains(&one.name.as_str()));
+    settings.retain(|one| !member.replication.is_replica() || !MEMBER_ONLY_FLAGS.contains(&one.name.as_str()));
     for setting in &mut settings {
         let Some(own) = setting.values.first_mut() else { continue };
         own.processes = vec![duties.name.clone()];

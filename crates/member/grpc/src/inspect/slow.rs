@@ -23,7 +23,7 @@ pub(crate) async fn slow(
     if !request.whole_cluster {
         return Ok(SlowResponse { header, ..explain([own], Vec::new(), request.request_limit()) });
     }
-    let Gathered { reports, missing } = cluster::ask_all(member, call, SLOW, &request, own).await;
+    let Gathered { reports, missing } = cluster::gather_reports(member, call, SLOW, &request, own).await;
     let all = explain(reports.into_iter().map(|(_, report)| report), missing, request.request_limit());
     Ok(SlowResponse { header, processes: Vec::new(), ..all })
 }

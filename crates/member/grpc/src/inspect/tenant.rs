@@ -1,4 +1,4 @@
-//! The `ChangeTenant` RPC.
+//! The `ChangeTenant` RPC, which creates, changes or removes a tenant.
 
 use api::cairnpb::{ChangeTenantRequest, ChangeTenantResponse};
 use controllers::ProposalError;

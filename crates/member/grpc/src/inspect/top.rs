@@ -1,4 +1,4 @@
-//! The busiest clients and keys of this member, and its last hour.
+//! The responses of the RPCs `Top` (the busiest clients and keys of this member) and `Curves` (its load during the last hour).
 
 use api::cairnpb::{CurvesResponse, Point, TopBy, TopRequest, TopResponse, TopRow};
 use bytes::Bytes;
@@ -7,7 +7,7 @@ use tonic::Status;
 
 use crate::load::{self, By, Load, Row};
 
-/// Rows of an answer if the client does not say.
+/// The default number of rows in a response.
 const ROWS: usize = 20;
 
 pub(super) fn top(member: &Member, load: &Load, request: &TopRequest) -> Result<TopResponse, Status> {

@@ -1,4 +1,4 @@
-//! The remaining times of many leases, which only the leader knows.
+//! Looks up the remaining TTLs of many leases, which only the leader knows.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use super::cluster::peer_timeout;
 /// The remaining time of a lease that the leader did not report.
 pub(super) const UNKNOWN: i64 = -1;
 
-/// A follower asks the leader about so many leases at once.
+/// The most concurrent requests from a follower to the leader.
 const PARALLEL: usize = 8;
 
-/// The remaining seconds of each lease. If the time runs out, the last ones are [`UNKNOWN`].
+/// The remaining seconds of each lease. Leases that the leader has not reported before the timeout get [`UNKNOWN`].
 pub(super) async fn of(member: &Arc<Member>, call: &Call, leases: Vec<i64>) -> HashMap<i64, i64> {
     let mut ttls = HashMap::new();
     let mut unknown = Vec::new();
@@ -29,13 +29,13 @@ pub(super) async fn of(member: &Arc<Member>, call: &Call, leases: Vec<i64>) -> H
             unknown.push(id);
         }
     }
-    let ask = |id: i64| {
+    let request_ttl = |id: i64| {
         let member = Arc::clone(member);
         async move {
             service::leases::leaders_time_to_live(&*member, LeaseTimeToLiveRequest { id, keys: false }).await
         }
     };
-    let responses = stream::iter(unknown).map(ask).buffer_unordered(PARALLEL);
+    let responses = stream::iter(unknown).map(request_ttl).buffer_unordered(PARALLEL);
     let responses: Vec<_> =
         responses.take_until(tokio::time::sleep(peer_timeout(member, call))).collect().await;
     ttls.extend(responses.into_iter().flatten().map(|lease| (lease.id, lease.ttl)));

@@ -1,21 +1,21 @@
-//! The last hour of a member in numbers.
+//! The rates, the latency and the database size of a member during the last hour, for the console's charts. The load is counted in slices of five seconds, and two slices make one point.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::Counts;
 
-/// The points that are kept: an hour, in steps of two slices.
+/// The number of points that are kept, which cover an hour.
 const POINTS: usize = 360;
 
-/// The numbers of some seconds.
+/// The figures of two consecutive slices.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Point {
-    /// The end, in seconds since 1970.
+    /// The end of the period, in seconds since 1970.
     pub(crate) time: i64,
     pub(crate) reads_per_second: f64,
     pub(crate) writes_per_second: f64,
-    /// Of calls that are answered once, in seconds.
+    /// The 99th percentile of the durations of unary calls, in seconds.
     pub(crate) p99: f64,
     pub(crate) db_size: u64,
 }
@@ -24,19 +24,19 @@ pub(crate) struct Point {
 pub(super) struct Curves {
     points: VecDeque<Point>,
     times: Times,
-    /// What the first slice of the step has counted, and how long it was.
+    /// The counts and the length of the next point's first slice, once that has ended.
     first: Option<(Counts, Duration)>,
 }
 
 impl Curves {
-    /// Takes the times of a thread.
+    /// Moves the durations that a thread has recorded into the next point.
     pub(super) fn add(&mut self, times: &mut Times) {
         for (all, one) in self.times.0.iter_mut().zip(&mut times.0) {
             *all += std::mem::take(one);
         }
     }
 
-    /// Ends a slice. Two of them make a point.
+    /// Ends a slice. Every second slice completes a point.
     pub(super) fn end_step(&mut self, mut counts: Counts, mut took: Duration, time: i64, db_size: u64) {
         let Some((before, long)) = self.first.take() else {
             self.first = Some((counts, took));
@@ -62,7 +62,7 @@ impl Curves {
     }
 }
 
-/// Numbers of calls by their time in microseconds: eight buckets from each power of two to the next, so a time is known to an eighth.
+/// A histogram of call durations in microseconds. It has eight buckets from each power of two to the next, so a duration is known to within an eighth.
 pub(super) struct Times([u32; Times::BUCKETS]);
 
 impl Default for Times {
@@ -72,7 +72,7 @@ impl Default for Times {
 }
 
 impl Times {
-    /// Up to an hour.
+    /// Enough buckets for durations of more than an hour.
     const BUCKETS: usize = 256;
 
     pub(super) fn add(&mut self, micros: u64) {
@@ -81,19 +81,19 @@ impl Times {
     }
 
     fn bucket(micros: u64) -> usize {
-        // Eight is the first power of two with eight numbers up to the next.
+        // `power` is the logarithm of the bucket's width. Durations below 16 have buckets of width 1.
         let power = (micros | 8).ilog2() - 3;
         power as usize * 8 + (micros >> power) as usize
     }
 
-    /// The longest time of a bucket, in seconds.
+    /// The upper bound of a bucket, in seconds.
     fn end(bucket: usize) -> f64 {
         let power = (bucket / 8).saturating_sub(1);
         let (first, width) = (((bucket - power * 8) as u64) << power, 1_u64 << power);
         (first + width) as f64 / 1e6
     }
 
-    /// The time that so many of a hundred calls did not exceed, in seconds; 0 without calls.
+    /// The duration in seconds that `percent` percent of the calls did not exceed, or 0 without calls.
     fn percentile(&self, percent: u64) -> f64 {
         let all: u64 = self.0.iter().map(|&count| u64::from(count)).sum();
         let mut left = (all * percent).div_ceil(100);

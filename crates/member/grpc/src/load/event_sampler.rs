@@ -1,21 +1,20 @@
-//! Chooses the watch events that are counted under their own keys.
+//! Samples the watch events that `cairn top` counts under their own keys.
 //!
-//! One write can become an event for each of many thousand watchers, and finding a key costs as much as a tenth of sending its event.
-//! So a thread counts its first events of each slice exactly, and then a thinner and thinner random sample.
+//! One write can become an event for each of many thousand watchers, and finding an event's key costs a tenth as much as sending the event. So in each *slice* (the five seconds for which the load is counted), a thread counts its first events exactly, and then an ever thinner random sample.
 
 use std::cell::Cell;
 
-/// The first so many events of a slice are all counted.
+/// How many events at the beginning of a slice are all counted.
 const EXACT_EVENTS: u32 = 64;
 
-/// After so many further samples, the mean distance between two samples has grown by one event.
+/// The mean distance between two samples grows by one event after every this many samples.
 const SAMPLES_PER_STEP: u32 = 4;
 
 #[derive(Clone, Copy)]
 struct Sampler {
     /// The number of the slice that the other fields belong to.
     slice: usize,
-    /// The events before the next sample.
+    /// The number of events to skip before the next sample.
     gap: usize,
     /// The events that the next sample stands for: itself, and those since the last sample.
     weight: u64,
@@ -26,8 +25,7 @@ thread_local! {
     static SAMPLER: Cell<Sampler> = const { Cell::new(Sampler { slice: 0, gap: 0, weight: 1, samples: 0 }) };
 }
 
-/// Calls `count` for each sample among the next `events` events of this thread. It gets the number of events that are skipped before
-/// the sample, and the number that the sample stands for.
+/// Calls `count` for each sample among the next `events` events of this thread. `count` gets the number of events that are skipped before the sample, and the number that the sample stands for.
 #[inline]
 pub(super) fn sample(slice: usize, mut events: usize, mut count: impl FnMut(usize, u64)) {
     let mut sampler = SAMPLER.get();

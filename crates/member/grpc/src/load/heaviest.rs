@@ -1,34 +1,33 @@
-//! The names with the most calls, of any number of names, in fixed memory (Misra and Gries, "Finding repeated elements", 1982).
+//! Finds the names with the most calls among any number of names, in fixed memory (Misra and Gries, "Finding repeated elements", 1982).
 //!
-//! Every name has a row until there are too many. Then each row loses as much credit as the 1,000th has, and those without any go. That
-//! takes the same credit from 1,000 rows at least, so of N calls no name can lose more than N / 1,000 in all. Hence:
+//! Each name gets a row, and each call adds one to its row's *credit*. When there are too many rows, every row loses as much credit as the 1,000th heaviest has, and rows without credit are dropped. That removes the same credit from at least 1,000 rows, so of N calls no name can lose more than N / 1,000 in total. Hence:
 //!
 //! - a name with more than N / 1,000 calls has a row;
-//! - the calls of a row have all happened, and at most N / 1,000 are missing, which its error tells.
+//! - the calls of a row have all happened, and at most N / 1,000 are missing, as its error states.
 
 use super::{Counts, HashMap};
 
-/// Rows that are kept when there are too many.
+/// The most rows that are kept after light rows are dropped.
 const ROWS: usize = 1_000;
 
-/// What is known of a name.
+/// The counts of one name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Row {
     pub(crate) counts: Counts,
-    /// The calls that may be missing.
+    /// The most calls that `counts` may lack.
     pub(crate) error: u64,
 }
 
 #[derive(Clone, Default)]
 pub(super) struct Heaviest {
-    /// The rows, and their credit: they stay as long as they have some.
+    /// The rows, each with its credit.
     rows: HashMap<Box<[u8]>, (Row, u64)>,
     /// The calls that a name without a row may have had.
     missed: u64,
 }
 
 impl Heaviest {
-    /// Returns the counts that the name has afterwards.
+    /// Adds `counts` to the row of `name`, and returns the row's new counts.
     pub(super) fn add(&mut self, name: &[u8], counts: Counts) -> Counts {
         if let Some((row, credit)) = self.rows.get_mut(name) {
             row.counts += counts;
@@ -58,13 +57,13 @@ impl Heaviest {
     }
 }
 
-/// The rows of several of these, the heaviest first, and the calls that a name without a row may have had.
+/// Merges several tables. Returns the rows, the heaviest first, and the calls that a name without a row may have had.
 pub(super) fn merged(all: &[&Heaviest]) -> (Vec<(Vec<u8>, Row)>, u64) {
     let missed = all.iter().map(|one| one.missed).sum();
     let mut rows: HashMap<&[u8], Row> = HashMap::default();
     for one in all {
         for (name, (row, _)) in &one.rows {
-            // As if it had no row anywhere else, until one is found.
+            // The error starts as if the name had no row in any table. Each row that is found replaces its table's share by its own error.
             let merged = rows.entry(name).or_insert(Row { error: missed, ..Row::default() });
             merged.counts += row.counts;
             merged.error -= one.missed - row.error;
@@ -87,7 +86,7 @@ mod tests {
         Counts { reads, ..Counts::default() }
     }
 
-    /// The truth is a plain map. Names come in waves, so that many lose their rows and come again.
+    /// The reference is a plain map. Names come in waves, so that many lose their rows and come again.
     #[test]
     fn errors_are_as_small_as_promised() {
         let mut random = 7_u64;

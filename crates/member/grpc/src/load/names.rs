@@ -1,10 +1,10 @@
-//! The names under which calls are counted, and their packed form in the table of a thread.
+//! The names under which `cairn top` counts calls. Each thread has a table with one *entry* for each combination of method, client, user and folder, and this module packs that combination into the entry's name.
 
 use std::net::IpAddr;
 
 use api::Method;
 
-/// The bytes of a user, a user agent or a folder that count. Longer ones with the same beginning are one name.
+/// The bytes of a user, a user agent or a folder that are counted. Longer names with the same beginning count as one.
 const NAME_BYTES: usize = 128;
 
 /// The client of a call, and its method.
@@ -12,7 +12,7 @@ const NAME_BYTES: usize = 128;
 pub(crate) struct Who<'a> {
     /// The method's index in [`Method::ALL`].
     pub(crate) number: usize,
-    /// None on a Unix socket.
+    /// The client's IP address, or None on a Unix socket.
     pub(crate) address: Option<IpAddr>,
     pub(crate) agent: &'a [u8],
     pub(crate) user: &'a str,
@@ -28,8 +28,7 @@ pub(crate) enum By {
     Key,
 }
 
-/// The folder of a key: two names deep at most, with the separator at its end. A key without slashes is in the folder
-/// that ends at its first other separator, if it has one.
+/// The folder of a key: its first two path segments at most, including the last separator. The folder of a key without slashes ends at its first colon, or else at its first `-`, `_`, `.` or `|`.
 ///
 /// ```text
 /// /registry/pods/default/web   /registry/pods/
@@ -69,18 +68,18 @@ pub(super) fn folder_below<'a>(prefix: &[u8], key: &'a [u8]) -> &'a [u8] {
 pub(super) struct Scope(pub(super) u8);
 
 impl Scope {
-    /// All sums.
+    /// The entry counts in all sums.
     pub(super) const ALL: Scope = Scope(0);
-    /// Only those of folders. The sums of clients have the same events from an entry without a folder.
+    /// The entry counts only in the sums by folder. Its watch events reach the other sums through an entry without a folder.
     pub(super) const FOLDERS: Scope = Scope(1);
-    /// Each number from this one on stands for the sums of one tracked prefix.
+    /// This scope and each higher one belongs to one prefix for which `cairn top` was requested, and counts only in that prefix's sums.
     pub(super) const FIRST_PREFIX: Scope = Scope(2);
 }
 
 /// Replaces the contents of `packed` by the name of an entry. [`Unpacked::of`] reads it.
 pub(super) fn pack(who: Who<'_>, place: Option<(Scope, &[u8])>, packed: &mut Vec<u8>) {
     packed.clear();
-    // Both lengths are below 256.
+    // Both lengths fit into a byte, because [`NAME_BYTES`] is below 256.
     let agent = &who.agent[..who.agent.len().min(NAME_BYTES)];
     let user = &who.user.as_bytes()[..who.user.len().min(NAME_BYTES)];
     packed.extend([who.number as u8, agent.len() as u8, user.len() as u8]);
@@ -109,7 +108,7 @@ pub(super) struct Unpacked<'a> {
     /// The length of the address, the address, and the user agent.
     pub(super) client: &'a [u8],
     pub(super) user: &'a [u8],
-    /// None for calls without keys.
+    /// The scope and the folder, or None for calls without keys.
     pub(super) place: Option<(Scope, &'a [u8])>,
 }
 
@@ -123,7 +122,7 @@ impl Unpacked<'_> {
     }
 }
 
-/// The name of a row as people read it.
+/// The human-readable name of a row.
 pub(crate) fn shown(by: By, name: &[u8]) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     match (by, name) {

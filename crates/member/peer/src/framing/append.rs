@@ -1,5 +1,4 @@
-//! `msgappv2` streams. In steady replication each append begins where the one before has ended, in one
-//! term: then neither needs to be said.
+//! The frames of etcd's `msgappv2` streams. In steady replication, each append begins where the previous one has ended, in the same term, so its frame omits the term and the previous index.
 //!
 //! | frame | bytes |
 //! |---|---|
@@ -7,8 +6,7 @@
 //! | entries that continue | `01`, count, for each its length and a `raftpb.Entry`, commit index |
 //! | any append | `02`, length, a `raftpb.Message` |
 //!
-//! Numbers are eight bytes, big-endian. Both sides keep the place (term, index) where the last append
-//! ended; a frame `02` sets it, a frame `01` moves it on.
+//! Numbers are eight bytes, big-endian. Both sides keep the position (term, index) where the last append ended. A frame `02` sets the position, and a frame `01` advances it.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use raft::codec::{DecodeError, entry_head};
@@ -35,7 +33,7 @@ pub(crate) struct AppendEncoder {
 }
 
 impl AppendEncoder {
-    /// Appends a message. Only appends belong on such a stream; another message would travel whole.
+    /// Encodes a message. Only appends belong on such a stream, and any other message would be sent as a full `02` frame.
     pub(crate) fn put(&mut self, out: &mut BytesMut, message: &Message) {
         match &message.body {
             Body::Append { prev_index, prev_term, entries, commit }
@@ -76,7 +74,7 @@ pub(crate) struct AppendDecoder {
     remote: NodeId,
     term: Term,
     index: Index,
-    /// The position in a frame of entries: entries left, and the start of the next.
+    /// Where the scan of an incomplete `01` frame resumes: the number of entries left, and the offset of the next one.
     walked: Option<(u64, usize)>,
 }
 
@@ -113,7 +111,7 @@ impl AppendDecoder {
             Some(walked) => walked,
             None => {
                 let Some(count) = number_at(bytes, 1) else { return Ok(Scan::Need(9)) };
-                // Each takes eight bytes at least.
+                // Each entry occupies at least eight bytes, for its length.
                 if count > MAX_FRAME / 8 {
                     return Err(Broken::TooLong(count.saturating_mul(8)));
                 }
@@ -165,7 +163,7 @@ impl AppendDecoder {
             let length = frame.get_u64() as usize;
             let entry = Entry::decode(&frame.split_to(length)).map_err(Broken::Frame)?;
             self.index = self.index.next();
-            // Both sides count. If the sender's count differs, the position is lost.
+            // Both sides count the entries. If the sender's count differs, the position is lost.
             if entry.index != self.index || entry.term != term {
                 return Err(senseless("an entry has an unexpected index or term"));
             }

@@ -18,8 +18,8 @@ impl Input {
         Input { decoder, partial: BytesMut::new(), need: 1 }
     }
 
-    /// Takes received bytes, and passes the frames in them to `said`.
-    pub(crate) fn feed(&mut self, piece: Bytes, mut said: impl FnMut(Received)) -> Result<(), Broken> {
+    /// Accepts received bytes, and passes each complete frame to `received`.
+    pub(crate) fn feed(&mut self, piece: Bytes, mut received: impl FnMut(Received)) -> Result<(), Broken> {
         let mut rest = if self.partial.is_empty() {
             piece
         } else {
@@ -31,7 +31,7 @@ impl Input {
         };
         while rest.has_remaining() {
             match self.decoder.scan(&rest)? {
-                Scan::Whole(bytes) => said(self.decoder.read(rest.split_to(bytes))?),
+                Scan::Whole(bytes) => received(self.decoder.read(rest.split_to(bytes))?),
                 Scan::Need(bytes) => {
                     self.need = bytes;
                     self.partial.extend_from_slice(&rest);

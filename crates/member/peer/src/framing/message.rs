@@ -15,13 +15,13 @@ pub(crate) fn put_framed(out: &mut BytesMut, message: &Message) {
     out[at..at + 8].copy_from_slice(&length.to_be_bytes());
 }
 
-/// A heartbeat from nobody to nobody.
+/// Appends the heartbeat of an idle stream: a `MsgHeartbeat` without a sender or a receiver.
 pub(super) fn put_heartbeat(out: &mut BytesMut) {
     out.put_u64(2);
     out.put_slice(&[1 << 3, 8]);
 }
 
-/// Frames do not depend on each other.
+/// Decodes a `message` stream. It has no state, since the frames do not depend on each other.
 pub(crate) struct MessageDecoder;
 
 impl MessageDecoder {

@@ -1,4 +1,4 @@
-//! The frames of messages on a stream.
+//! Encodes and decodes the frames in which a stream carries Raft messages.
 
 mod append;
 mod input;
@@ -17,12 +17,12 @@ pub(crate) use message::{MessageDecoder, put_framed};
 /// The longest valid frame, etcd's limit. Memory is allocated as bytes arrive, not as they are announced.
 pub(crate) const MAX_FRAME: u64 = 512 * 1024 * 1024;
 
-/// Which of the two streams.
+/// The kind of a stream. Each peer has one stream of each kind in each direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Everything.
+    /// The stream for any message.
     Message,
-    /// Appends alone, in fewer bytes.
+    /// The stream for appends only, in a more compact encoding.
     Append,
 }
 
@@ -37,7 +37,7 @@ impl Kind {
         }
     }
 
-    /// etcd's name for it, in logs.
+    /// etcd's name for this kind of stream in the server log.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Kind::Message => "stream Message",
@@ -51,16 +51,16 @@ impl Kind {
 pub(crate) enum Scan {
     /// A frame of this many bytes.
     Whole(usize),
-    /// A part of a frame. Look again when there are this many bytes.
+    /// The frame is incomplete. Scan again when the buffer has this many bytes.
     Need(usize),
 }
 
 /// An error after which the rest of the stream cannot be read.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Broken {
-    /// A frame claims to be longer than any is.
+    /// A frame announces this length, which exceeds [`MAX_FRAME`].
     TooLong(u64),
-    /// A frame of a type that there is not.
+    /// A frame has this unknown type.
     Type(u8),
     /// The content of a frame is invalid.
     Frame(DecodeError),
@@ -96,9 +96,9 @@ pub(crate) fn put_message(out: &mut BytesMut, message: &Message) {
 
 /// Writes frames.
 pub(crate) enum Encoder {
-    /// Of a `message` stream.
+    /// The encoder of a `message` stream.
     Message,
-    /// Of a `msgappv2` stream.
+    /// The encoder of a `msgappv2` stream.
     Append(AppendEncoder),
 }
 
@@ -127,9 +127,9 @@ impl Encoder {
 
 /// Reads frames.
 pub(crate) enum Decoder {
-    /// Of a `message` stream.
+    /// The decoder of a `message` stream.
     Message(MessageDecoder),
-    /// Of a `msgappv2` stream.
+    /// The decoder of a `msgappv2` stream.
     Append(AppendDecoder),
 }
 

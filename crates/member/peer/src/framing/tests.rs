@@ -66,14 +66,14 @@ fn read(kind: Kind, pieces: impl IntoIterator<Item = Bytes>) -> (Vec<Received>, 
     let mut input = Input::new(Decoder::new(kind, 2, 1));
     let mut all = Vec::new();
     for piece in pieces {
-        if let Err(broken) = input.feed(piece, |said| all.push(said)) {
+        if let Err(broken) = input.feed(piece, |received| all.push(received)) {
             return (all, Some(broken));
         }
     }
     (all, None)
 }
 
-fn received(messages: Vec<Message>) -> Vec<Received> {
+fn with_heartbeats(messages: Vec<Message>) -> Vec<Received> {
     let received = messages.into_iter().map(Received::Message);
     std::iter::once(Received::Heartbeat).chain(received).chain([Received::Heartbeat]).collect()
 }
@@ -118,12 +118,12 @@ fn a_stream_is_decoded_in_pieces_of_any_size() {
         let bytes = Bytes::from(written(kind, &messages()));
         for size in [1, 2, 3, 7, 8, 9, 64, 1000, bytes.len()] {
             let pieces = (0..bytes.len()).step_by(size).map(|at| bytes.slice(at..bytes.len().min(at + size)));
-            assert_eq!(read(kind, pieces), (received(messages()), None), "{kind:?} by {size}");
+            assert_eq!(read(kind, pieces), (with_heartbeats(messages()), None), "{kind:?} by {size}");
         }
         // In two, anywhere.
         for at in 0..bytes.len() {
             let pieces = [bytes.slice(..at), bytes.slice(at..)];
-            assert_eq!(read(kind, pieces), (received(messages()), None), "{kind:?} at {at}");
+            assert_eq!(read(kind, pieces), (with_heartbeats(messages()), None), "{kind:?} at {at}");
         }
     }
 }
@@ -133,25 +133,71 @@ fn an_incomplete_frame_gives_no_message() {
     for kind in Kind::ALL {
         let bytes = Bytes::from(written(kind, &messages()));
         for end in 0..bytes.len() {
-            let (said, broken) = read(kind, [bytes.slice(..end)]);
+            let (received, broken) = read(kind, [bytes.slice(..end)]);
             assert_eq!(broken, None);
-            assert_eq!(said, received(messages())[..said.len()], "a beginning of it, up to byte {end}");
+            assert_eq!(received, with_heartbeats(messages())[..received.len()], "a beginning of it, up to byte {end}");
         }
     }
 }
 
+/// A copy of a stream in which one byte is corrupted.
+struct Corrupted {
+    bytes: Bytes,
+    /// The offset of the corrupted byte in the stream.
+    at: usize,
+    /// The number of frames before the corrupted frame.
+    frame: usize,
+    /// The offset of the corrupted byte in its frame.
+    at_in_frame: usize,
+}
+
+/// Corrupts each byte of the stream of [`messages`] in three ways.
+fn corrupted_streams(kind: Kind) -> impl Iterator<Item = Corrupted> {
+    let intact = written(kind, &messages());
+    // The frame boundaries come from the encoder, so they do not depend on the decoder under test.
+    let heartbeat_len = written(kind, &[]).len() / 2;
+    let ends: Vec<_> = (0..=messages().len())
+        .map(|count| written(kind, &messages()[..count]).len() - heartbeat_len)
+        .collect();
+    (0..intact.len()).flat_map(|at| [1, 0x40, 0xff].map(|flip| (at, flip))).map(move |(at, flip)| {
+        let mut bytes = intact.clone();
+        bytes[at] ^= flip;
+        let frame = ends.partition_point(|&end| end <= at);
+        let start = ends[..frame].last().copied().unwrap_or(0);
+        Corrupted { bytes: bytes.into(), at, frame, at_in_frame: at - start }
+    })
+}
+
+/// Frames have no checksum, so the corrupted frame itself may decode to a different message.
 #[test]
-fn damage_breaks_a_stream_and_nothing_else() {
+fn frames_before_a_corrupted_byte_are_delivered_intact() {
+    let sent = with_heartbeats(messages());
     for kind in Kind::ALL {
-        let bytes = written(kind, &messages());
-        for at in 0..bytes.len() {
-            for flip in [1, 0x40, 0xff] {
-                let mut damaged = bytes.clone();
-                damaged[at] ^= flip;
-                let _ = read(kind, [Bytes::from(damaged)]);
-            }
+        for Corrupted { bytes, at, frame, .. } in corrupted_streams(kind) {
+            let (decoded, _) = read(kind, [bytes]);
+            assert_eq!(decoded.get(..frame), Some(&sent[..frame]), "{kind:?}, byte {at}");
         }
     }
+}
+
+/// An append stream has no such property, because each of its frames continues from the previous frame.
+#[test]
+fn a_corrupted_message_breaks_the_stream_or_spares_later_frames() {
+    let sent = with_heartbeats(messages());
+    // A corrupted length, in the first eight bytes, moves the boundaries of all later frames.
+    let streams = corrupted_streams(Kind::Message).filter(|stream| stream.at_in_frame >= 8);
+    let mut broken_streams = 0;
+    for Corrupted { bytes, at, frame, .. } in streams {
+        let (decoded, broken) = read(Kind::Message, [bytes]);
+        if let Some(broken) = broken {
+            assert_eq!(broken, Broken::Frame(DecodeError::Malformed), "byte {at}");
+            assert_eq!(decoded, sent[..frame], "byte {at}");
+            broken_streams += 1;
+        } else {
+            assert_eq!(decoded.get(frame + 1..), Some(&sent[frame + 1..]), "byte {at}");
+        }
+    }
+    assert!(broken_streams > 0, "no corrupted message broke the stream");
 }
 
 #[test]
@@ -191,7 +237,7 @@ fn entries_without_a_predecessor_break_the_stream() {
     }
     let first = out.split_to(9 + out[8] as usize).freeze();
     assert_eq!(read(Kind::Append, [first.clone()]).0.len(), 1);
-    let lost = |bytes: Bytes| matches!(read(Kind::Append, [bytes]), (said, Some(Broken::Frame(_))) if said.is_empty());
+    let lost = |bytes: Bytes| matches!(read(Kind::Append, [bytes]), (received, Some(Broken::Frame(_))) if received.is_empty());
     assert!(lost(out.clone().freeze()), "its begin was never seen");
     // The entry is known, but a frame is missing.
     let second = 1 + 8 + 3 * 16 + 8 + 8;

@@ -5,14 +5,14 @@ use std::io::{self, Read};
 use bytes::{Buf as _, Bytes};
 use tokio::sync::mpsc;
 
-/// The pieces that may wait for the reader.
+/// The most pieces that may wait for the reader.
 const AHEAD: usize = 8;
 
 /// A database that is being received. Reads block. They report its end only if all of it has arrived and was
 /// verified, and an error otherwise.
 #[derive(Debug)]
 pub struct Arriving {
-    /// [`Database::live_bytes`](crate::Database::live_bytes), or 0: etcd does not announce them.
+    /// [`Database::live_bytes`](crate::Database::live_bytes), or 0 from etcd, which does not announce the size.
     pub live_bytes: u64,
     pieces: mpsc::Receiver<Option<Bytes>>,
     /// The rest of the current piece; `None` at the end.
@@ -43,7 +43,7 @@ impl Delivery {
 
     /// Declares the database complete and verified.
     pub async fn finish(self) {
-        // A reader that has given up reports why.
+        // If the reader has given up, it reports its own error.
         let _ = self.0.send(None).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Asks a member whether it is sending a database: anybody can post one in its name, and a whole state is replaced by it.
+//! Confirms with the named sender that it is sending a snapshot. Without a cluster secret, any client can post a snapshot in a member's name, and a snapshot replaces the whole state.
 
 use std::collections::BTreeSet;
 
@@ -26,8 +26,8 @@ impl Sending {
         Transfer(self, (to, index))
     }
 
-    /// Answers the question whose path ends with `asked`.
-    pub(crate) fn answer(&self, asked: &str) -> StatusCode {
+    /// Responds to a query whether a snapshot is being sent. `asked` is the end of its path: the receiver's ID and the index.
+    pub(crate) fn respond(&self, asked: &str) -> StatusCode {
         let asked = asked.split_once('/').and_then(|(to, index)| Some((parse_id(to)?, parse_id(index)?)));
         match asked {
             Some(asked) if self.0.lock().contains(&asked) => StatusCode::NO_CONTENT,
@@ -42,15 +42,14 @@ impl Drop for Transfer<'_> {
     }
 }
 
-/// True if a member says that it is not sending the snapshot at `index` to this one. A member that cannot be asked, or
-/// does not know the question, as etcd's do not, says nothing.
+/// True if the peer denies that it is sending the snapshot at `index` to this member. A peer that cannot be reached, or that does not support the query, such as etcd, denies nothing.
 pub(super) async fn is_denied(hub: &Hub, link: &Link, index: u64) -> bool {
     let limit = hub.settings.dial_timeout + hub.settings.read_timeout;
-    let answer = timeout(limit, ask(hub, link, index)).await;
-    answer.is_ok_and(|answer| answer.is_some_and(|is_sending| !is_sending))
+    let response = timeout(limit, ask(hub, link, index)).await;
+    response.is_ok_and(|response| response.is_some_and(|is_sending| !is_sending))
 }
 
-/// The answer, if there is one.
+/// Whether the peer is sending the snapshot at `index`, or None without a clear response.
 async fn ask(hub: &Hub, link: &Link, index: u64) -> Option<bool> {
     let address = link.address()?;
     let settings = &hub.settings;

@@ -1,5 +1,4 @@
-//! The receiver's side. A database in etcd's format is written to a temporary file, which is renamed when it is complete
-//! and durable. One in Cairn's format is passed on as it arrives.
+//! Receives a snapshot from a peer. A database in etcd's format is written to a temporary file, which is renamed when it is complete and durable. A database in Cairn's format is passed to the member as it arrives.
 
 use std::error::Error;
 use std::ffi::OsStr;
@@ -22,13 +21,13 @@ use tokio::time::timeout;
 
 use super::confirm::is_denied;
 use super::{Arriving, Delivery};
-use crate::budget::{Budget, Share, TOO_MUCH};
+use crate::budget::{Budget, Share, OVER_BUDGET};
 use crate::events::{Measured, Receipt};
 use crate::hub::Hub;
 use crate::identity::{self, DATABASE_CRC};
 use crate::link::{Counters, UnderWay, count};
 use crate::paths;
-use crate::signature::{Seal, Signed};
+use crate::signature::{BodySignature, Signed};
 
 /// The suffix of temporary files.
 const PARTIAL: &str = ".snap.db.part";
@@ -39,13 +38,13 @@ const LONGEST_MESSAGE: u64 = 64 << 20;
 /// Bytes written at once.
 const PIECE: usize = 1 << 20;
 
-/// The bytes between two syncs. A single sync at the end would delay those of the log for long.
+/// The bytes between two syncs. A single sync at the end would delay the syncs of the WAL for long.
 const SYNC_EVERY: u64 = 32 << 20;
 
 /// How long a refused transfer stays open. Closing it with unread bytes would reset the connection before the sender has the reason.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// The answer to a refused database.
+/// The status and the text of the response to a refused database.
 type Refusal = (StatusCode, String);
 
 /// Creates the directory, and removes the files of interrupted transfers.
@@ -61,7 +60,7 @@ pub(crate) fn remove_partial(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Receives a database, and returns the answer once the member has checked it.
+/// Receives a database, and returns once the member has accepted or refused it.
 pub(crate) async fn receive(hub: &Arc<Hub>, request: Request<Incoming>) -> Result<(), Refusal> {
     let bad = |why: &str| (StatusCode::BAD_REQUEST, why.to_owned());
     let is_pairs = request.uri().path() == paths::SNAPSHOT_PAIRS;
@@ -110,12 +109,12 @@ async fn store(
         tracing::warn!("remote-peer-id" = id, %error, "failed to save incoming database snapshot");
         (StatusCode::INTERNAL_SERVER_ERROR, format!("failed to save KV snapshot ({error})"))
     };
-    let (receipt, mut answer) = Receipt::new();
+    let (receipt, mut response) = Receipt::new();
     let (bytes, syncing) = if is_pairs {
         let (delivery, body) = Delivery::begin(live_bytes);
         hub.events.receive_pairs(message, body, receipt);
-        // A conversion that has given up knows why.
-        let cause = |error| answer.try_recv().ok().and_then(Result::err).map_or(error, io::Error::other);
+        // If the member has aborted the conversion, its error replaces that of the delivery.
+        let cause = |error| response.try_recv().ok().and_then(Result::err).map_or(error, io::Error::other);
         let delivered = deliver(&delivery, source, |_| ()).await.map_err(cause).map_err(failed)?;
         delivery.finish().await;
         delivered
@@ -124,10 +123,10 @@ async fn store(
         hub.events.receive_snapshot(message, saved.file, receipt);
         (saved.bytes, saved.syncing)
     };
-    let answer =
-        answer.await.unwrap_or_else(|_| Err("the receiving member did not process the snapshot".to_owned()));
+    let response =
+        response.await.unwrap_or_else(|_| Err("the receiving member did not process the snapshot".to_owned()));
     count(&counters.received_bytes, bytes as usize);
-    if let Err(why) = answer {
+    if let Err(why) = response {
         count(&counters.snapshot_receive_failures, 1);
         return Err((StatusCode::INTERNAL_SERVER_ERROR, why));
     }
@@ -253,7 +252,7 @@ async fn save(
     let (done, mut written) = oneshot::channel();
     let directory = directory.to_owned();
     std::thread::Builder::new().name("snapshot".to_owned()).spawn(move || {
-        // It outlives the result, so that a failed delivery finds the cause.
+        // `body` is dropped only after the result is sent, so that a delivery that fails finds the cause.
         let mut body = body;
         let _ = done.send(write_file(&directory, index, &mut body));
     })?;
@@ -305,13 +304,13 @@ struct Source<B> {
     body: B,
     /// Received bytes that are not used yet.
     rest: Bytes,
-    /// The longest pause between two frames, at the beginning.
+    /// The longest pause between two frames at the beginning. The limit grows with the received bytes.
     limit: Duration,
     received: u64,
     /// The headers after the body.
     trailers: HeaderMap,
     /// Checks the signature at the end, if the request has one.
-    seal: Option<Seal>,
+    seal: Option<BodySignature>,
 }
 
 impl<B: HttpBody<Data = Bytes> + Unpin> Source<B>
@@ -328,7 +327,7 @@ where
             return Ok(Some(std::mem::take(&mut self.rest)));
         }
         loop {
-            let frame = timeout(self.limit + super::patience(self.received), self.body.frame()).await;
+            let frame = timeout(self.limit + super::extra_timeout(self.received), self.body.frame()).await;
             match frame.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))? {
                 None => return self.check_signature().map(|()| None),
                 Some(Err(error)) => return Err(io::Error::other(error)),
@@ -347,7 +346,7 @@ where
         }
     }
 
-    /// Called at the end of the body.
+    /// Checks the signature in the trailers, at the end of the body.
     fn check_signature(&mut self) -> io::Result<()> {
         let is_right = self.seal.take().is_none_or(|seal| seal.matches(&self.trailers));
         if is_right {
@@ -365,7 +364,7 @@ where
             };
             let taken = frame.split_to(frame.len().min(length - all.len()));
             if !share.take(taken.len()) {
-                return Err(io::Error::other(TOO_MUCH));
+                return Err(io::Error::other(OVER_BUDGET));
             }
             all.extend_from_slice(&taken);
             self.rest = frame;
@@ -381,7 +380,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_transfer_may_pause_longer_the_more_it_has_done() {
+    async fn the_transfer_timeout_grows_with_the_received_bytes() {
         let piece = Bytes::from(vec![0; 1 << 20]);
         for (pieces, seconds) in [(1, 5), (320, 15), (30_000, 65)] {
             let frames = stream::repeat_with(|| io::Result::Ok(http_body::Frame::data(piece.clone())));

@@ -1,4 +1,4 @@
-//! The sender's side.
+//! Sends a snapshot to a peer: one POST with the Raft message, followed by the database.
 
 use std::io;
 use std::pin::Pin;
@@ -22,18 +22,18 @@ use crate::hub::Hub;
 use crate::identity::{self, DATABASE_CRC};
 use crate::link::{Link, UnderWay, count};
 use crate::paths;
-use crate::signature::Seal;
-use crate::verdict::{Verdict, verdict};
+use crate::signature::BodySignature;
+use crate::post_outcome::{PostOutcome, post_outcome};
 
 /// The time for the receiver to make a database durable and check it, once it has all of it. Each MiB adds a second.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A database that is made while it is sent.
+/// A database that is generated while it is sent.
 #[derive(Debug)]
 pub struct Database {
-    /// Its size.
+    /// The size of the database.
     pub bytes: u64,
-    /// The least that it occupies once it is stored without compression.
+    /// The least disk space that the database occupies once it is stored without compression.
     pub live_bytes: u64,
     /// Whether it has Cairn's own format, for [`Events::receive_pairs`](crate::Events::receive_pairs).
     pub is_pairs: bool,
@@ -67,7 +67,7 @@ async fn attempt(hub: &Hub, link: &Link, message: &Message, database: Database) 
     let start = Instant::now();
     let address = link.address().ok_or("the peer has no valid peer URL")?;
     match post(hub, &address, message, database).await {
-        Ok((Verdict::Taken, bytes)) => {
+        Ok((PostOutcome::Accepted, bytes)) => {
             count(&counters.snapshots_sent, 1);
             count(&counters.sent_bytes, bytes as usize);
             hub.events.measured(link.id, Measured::SnapshotSent(start.elapsed()));
@@ -75,12 +75,12 @@ async fn attempt(hub: &Hub, link: &Link, message: &Message, database: Database) 
             tracing::info!("remote-peer-id" = id, bytes, took = ?start.elapsed(), "sent database snapshot");
             Ok(())
         }
-        Ok((Verdict::RemovedHere, _)) => {
+        Ok((PostOutcome::RemovedHere, _)) => {
             count(&counters.snapshot_send_failures, 1);
             hub.events.removed_here();
             Err("this member has been removed from the cluster".to_owned())
         }
-        Ok((Verdict::Declined(why), _)) | Err(why) => {
+        Ok((PostOutcome::Declined(why), _)) | Err(why) => {
             count(&counters.snapshot_send_failures, 1);
             link.failed_at(&address);
             Err(why)
@@ -88,17 +88,17 @@ async fn attempt(hub: &Hub, link: &Link, message: &Message, database: Database) 
     }
 }
 
-/// The peer's answer, and the bytes that were sent.
+/// Posts the snapshot. Returns the meaning of the peer's response, and the number of bytes that were sent.
 async fn post(
     hub: &Hub,
     address: &Address,
     message: &Message,
     database: Database,
-) -> Result<(Verdict, u64), String> {
+) -> Result<(PostOutcome, u64), String> {
     const LONGEST: usize = 64 << 10;
     let settings = &hub.settings;
     let Database { bytes: length, live_bytes, is_pairs, pieces } = database;
-    // etcd would install any bytes at its own path.
+    // Cairn's format has its own path, because etcd would install any bytes that arrive at the standard one.
     let path = if is_pairs { paths::SNAPSHOT_PAIRS } else { paths::SNAPSHOT };
     let mut head = BytesMut::new();
     put_framed(&mut head, message);
@@ -110,18 +110,18 @@ async fn post(
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     headers.insert(TRAILER, HeaderValue::from_name(DATABASE_CRC));
     headers.insert(identity::DATABASE_LIVE, HeaderValue::from(live_bytes));
-    let limits = (settings.dial_timeout, settings.write_timeout + super::patience(length));
+    let limits = (settings.dial_timeout, settings.write_timeout + super::extra_timeout(length));
     let connected = Requests::connect(address, settings.credentials(), limits).await;
     let (mut requests, driver) = connected.map_err(|error| error.to_string())?;
     requests.expect(Some(message.to.0));
-    let answer = async {
+    let response = async {
         let body = Content::Database(Box::new(body));
         let sent = requests.send(Method::POST, path, headers, body).await;
         let response = sent.map_err(|error| error.to_string())?;
         let status = response.status();
         let text = Limited::new(response.into_body(), LONGEST).collect().await;
         let text = text.map_err(|error| error.to_string())?.to_bytes();
-        Ok((verdict(status, &text), bytes))
+        Ok((post_outcome(status, &text), bytes))
     };
     // The transfer may take any time: the connection itself fails if the peer reads nothing.
     let is_late = async {
@@ -129,7 +129,7 @@ async fn post(
         tokio::time::sleep(RECEIPT_TIMEOUT + Duration::from_secs(length >> 20)).await;
     };
     tokio::select! {
-        answer = drive_with(driver, answer) => answer,
+        response = drive_with(driver, response) => response,
         () = is_late => Err("timed out".to_owned()),
     }
 }
@@ -139,10 +139,10 @@ pub(crate) struct Sent {
     head: Option<Bytes>,
     pieces: mpsc::Receiver<Result<Bytes, String>>,
     left: u64,
-    /// That of the pieces so far; `None` once it was sent.
+    /// The checksum of the pieces so far; `None` once the trailer was sent.
     checksum: Option<u32>,
-    /// If the members share a secret.
-    pub(crate) seal: Option<Seal>,
+    /// The running signature of the body, if the members share a secret.
+    pub(crate) seal: Option<BodySignature>,
     /// Dropped with the body, when all of it is sent.
     _sending: oneshot::Sender<()>,
 }
@@ -181,7 +181,7 @@ impl Body for Sent {
             None => {
                 self.checksum = None;
                 let trailer = (DATABASE_CRC, identity::hex_value(u64::from(checksum)));
-                let signature = self.seal.take().map(Seal::trailer);
+                let signature = self.seal.take().map(BodySignature::trailer);
                 Ok(Frame::trailers([trailer].into_iter().chain(signature).collect()))
             }
         }))

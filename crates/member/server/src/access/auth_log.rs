@@ -9,7 +9,7 @@ use api::raft_request::Op;
 use auth::Auth;
 use prost::Message as _;
 
-/// The state between two changes.
+/// The logger, which remembers whether authentication was enabled in order to choose etcd's line.
 pub(crate) struct AuthLog {
     /// True if authentication was enabled after the last change.
     was_enabled: AtomicBool,
@@ -20,7 +20,7 @@ impl AuthLog {
         Self { was_enabled: AtomicBool::new(is_enabled) }
     }
 
-    /// A snapshot has replaced the users and roles.
+    /// Updates the remembered state after a snapshot has replaced the users and roles.
     pub(crate) fn installed(&self, is_enabled: bool) {
         self.was_enabled.store(is_enabled, Ordering::Relaxed);
     }
@@ -82,13 +82,13 @@ fn user(auth: &Auth, request: &InternalRaftRequest) {
             "granted a role to a user"
         );
     } else if let Some(revoke) = &request.auth_user_revoke_role {
-        let left = roles(&revoke.name);
-        let mut before = left.clone();
+        let remaining = roles(&revoke.name);
+        let mut before = remaining.clone();
         before.insert(before.partition_point(|role| *role < revoke.role), revoke.role.clone());
         tracing::info!(
             "user-name" = revoke.name,
             "old-user-roles" = ?before,
-            "new-user-roles" = ?left,
+            "new-user-roles" = ?remaining,
             "revoked-role-name" = revoke.role,
             "revoked a role from a user"
         );
@@ -110,7 +110,7 @@ fn role(request: &InternalRaftRequest) {
         );
     } else if let Some(grant) = &request.auth_role_grant_permission {
         let permission = grant.perm.clone().unwrap_or_default();
-        // etcd calls the role a user there.
+        // etcd logs the role's name as `user-name` in this line.
         tracing::info!(
             "user-name" = grant.name,
             "permission-name" = Type::try_from(permission.perm_type).map_or("", |kind| kind.as_str_name()),

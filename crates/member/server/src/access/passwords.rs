@@ -1,5 +1,4 @@
-//! Hashes passwords, which is slow on purpose. It happens on threads of its own with a limited queue, so that nobody
-//! who guesses passwords keeps the member busy.
+//! Hashes passwords with bcrypt, which is slow on purpose. The hashing has its own threads and a bounded queue, so that a client that guesses passwords cannot keep the member busy.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -13,24 +12,22 @@ use tokio::sync::oneshot;
 use super::verified::VerifiedPasswords;
 use crate::spawn;
 
-/// Passwords that may wait for a thread; beyond that, those of the connection with the most are refused.
+/// The most passwords that may wait for a thread. Beyond that, the connection with the most waiting passwords loses one.
 const MAX_WAITING: usize = 1_024;
 
-/// From so many waiting passwords on, the newest of the connections with the fewest go first: the oldest are close to their
-/// deadlines, and would be checked for clients that have given up by the end.
-/// Every so many turns the oldest goes first all the same, so that none waits for ever.
-const CROWD: usize = 8;
+/// The queue length from which jobs no longer run in their order of arrival. The newest job of the connections with the fewest jobs then runs first, because the oldest jobs are close to their deadlines, and their clients would give up before the result. Every `OLDEST_EVERY` jobs the oldest one runs anyway, so that no job waits forever.
+const CROWDED_QUEUE: usize = 8;
 const OLDEST_EVERY: usize = 16;
 
 /// The valid costs of bcrypt.
-const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
+const VALID_COSTS: std::ops::RangeInclusive<u32> = 4..=31;
 /// etcd's default for `--bcrypt-cost`, also used for invalid values.
 pub(crate) const DEFAULT_COST: u32 = 10;
 
 /// The bytes of a password that bcrypt uses.
 pub(super) const LONGEST: usize = 72;
 
-/// Returns false if it did nothing because its client has gone.
+/// One hashing job. It returns false if it did nothing, because its client has canceled the request.
 type Job = Box<dyn FnOnce() -> bool + Send>;
 
 /// The connection of a job, if it is known.
@@ -40,30 +37,30 @@ type Client = Option<SocketAddr>;
 pub(crate) struct Passwords {
     cost: u32,
     threads: usize,
-    shared: Arc<Shared>,
+    shared: Arc<Queue>,
     verified: VerifiedPasswords,
 }
 
 #[derive(Default)]
-struct Shared {
-    state: Mutex<State>,
+struct Queue {
+    state: Mutex<QueueState>,
     wake: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct QueueState {
     jobs: VecDeque<(Client, Job)>,
-    /// Their number by client.
+    /// The number of queued jobs of each client.
     counts: BTreeMap<Client, usize>,
-    /// The jobs that were done.
-    turns: usize,
+    /// The number of completed jobs.
+    completed: usize,
     running: usize,
     idle: usize,
     closed: bool,
 }
 
-impl State {
-    /// Adds a job. A full queue drops the oldest job of a client that has more, or else refuses this one.
+impl QueueState {
+    /// Queues a job. If the queue is full, drops the oldest job of the client with the most jobs, or refuses the new job if its own client has the most.
     fn add(&mut self, client: Client, job: Job) -> Result<(), Error> {
         if self.jobs.len() >= MAX_WAITING {
             let most = self.counts.values().copied().max().unwrap_or(0);
@@ -79,11 +76,12 @@ impl State {
     }
 
     fn take_next(&mut self) -> Option<Job> {
-        if self.jobs.len() < CROWD || self.turns.is_multiple_of(OLDEST_EVERY) {
+        if self.jobs.len() < CROWDED_QUEUE || self.completed.is_multiple_of(OLDEST_EVERY) {
             return self.remove(0);
         }
         let fewest = self.counts.values().copied().min()?;
-        self.remove(self.jobs.iter().rposition(|(client, _)| self.counts[client] == fewest)?)
+        let newest_of_lightest = self.jobs.iter().rposition(|(client, _)| self.counts[client] == fewest)?;
+        self.remove(newest_of_lightest)
     }
 
     fn remove(&mut self, at: usize) -> Option<Job> {
@@ -102,14 +100,14 @@ impl State {
 }
 
 impl Passwords {
-    /// `cost`: of new hashes.
+    /// Creates a pool that gives new hashes the bcrypt cost `cost`.
     pub(crate) fn new(cost: u32) -> Self {
-        let cost = if COSTS.contains(&cost) { cost } else { DEFAULT_COST };
+        let cost = if VALID_COSTS.contains(&cost) { cost } else { DEFAULT_COST };
         let threads = admission::Machine::detect().password_threads();
         Self { cost, threads, shared: Arc::default(), verified: VerifiedPasswords::default() }
     }
 
-    /// The hash of a password: `current` if that is one with the cost of new hashes, or else one with a fresh salt.
+    /// Hashes a password with a fresh salt. Returns `current` instead if that is already a hash of this password, with the configured cost.
     pub(crate) async fn hash(
         &self,
         password: String,
@@ -131,12 +129,11 @@ impl Passwords {
             let parts = bcrypt::hash_with_salt(password, cost, salt).ok()?;
             Some(parts.format_for_version(Version::TwoA))
         });
-        // The only other failure is that of the system's random numbers.
+        // Besides a full queue, only the system's random number generator can fail.
         Ok(hashed.await?.ok_or(Error::Stopped)?)
     }
 
-    /// True if a password has this hash. Without a hash it is false, after the same time: always that of the most
-    /// expensive hash there is, which is `costliest` if that is more than the cost of new ones.
+    /// Returns true if `password` matches `hash`, and false if it does not or there is no hash. So that the duration reveals nothing, each comparison lasts as long as that of the most expensive hash. Its cost is the higher of `costliest` and the configured cost.
     ///
     /// A password that has matched before is not hashed again, but it waits for its turn. If it were accepted at once, a client
     /// could guess for free, by canceling every login that has to wait.
@@ -171,18 +168,18 @@ impl Passwords {
         client: Client,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let (answer, receiver) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         self.post(
             client,
             Box::new(move || {
-                let is_wanted = !answer.is_closed();
+                let is_wanted = !sender.is_closed();
                 if is_wanted {
-                    let _ = answer.send(work());
+                    let _ = sender.send(work());
                 }
                 is_wanted
             }),
         )?;
-        // The job was dropped for that of another client, or there is no thread for it.
+        // The job was dropped in favor of another client's job, or no thread could be started for it.
         receiver.await.map_err(|_| Error::TooManyRequests)
     }
 
@@ -210,35 +207,33 @@ impl Passwords {
     }
 }
 
-/// The cost of a hash; none if it is no hash.
+/// The bcrypt cost of a hash, or None if the text is not a valid hash.
 pub(crate) fn cost_of(hash: &str) -> Option<u32> {
     let cost = hash.parse::<bcrypt::HashParts>().ok()?.get_cost();
-    COSTS.contains(&cost).then_some(cost)
+    VALID_COSTS.contains(&cost).then_some(cost)
 }
 
-/// The hash of no password. Verifying it takes as long as any other of this cost.
+/// A hash that no password matches. Verifying it lasts as long as verifying a real hash of this cost.
 fn dummy_hash(cost: u32) -> String {
     format!("$2a${cost:02}${}{}", ".".repeat(22), ".".repeat(31))
 }
 
-/// Compares a password with a hash, in as many rounds as a hash of cost `ceiling` takes, whatever this one's cost is
-/// and whether there is one. A hash of cost `n` takes 2ⁿ rounds, so those of all costs from there to below the ceiling
-/// take the rest.
-fn compare(hash: Option<&str>, ceiling: u32, mut is_of: impl FnMut(&str) -> bool) -> bool {
+/// Compares a password with a hash, and always spends the rounds of a hash of cost `ceiling`, even if the hash is cheaper or missing. A hash of cost `n` needs 2ⁿ rounds, so one dummy hash for each cost in `n..ceiling` makes up the difference.
+fn compare(hash: Option<&str>, ceiling: u32, mut matches_hash: impl FnMut(&str) -> bool) -> bool {
     match hash.and_then(|hash| Some((hash, cost_of(hash)?))) {
         Some((hash, cost)) => {
-            let is_right = is_of(hash);
-            (cost..ceiling).for_each(|cost| _ = is_of(&dummy_hash(cost)));
+            let is_right = matches_hash(hash);
+            (cost..ceiling).for_each(|cost| _ = matches_hash(&dummy_hash(cost)));
             is_right
         }
         None => {
-            is_of(&dummy_hash(ceiling));
+            matches_hash(&dummy_hash(ceiling));
             false
         }
     }
 }
 
-impl Shared {
+impl Queue {
     fn work(&self) {
         let mut state = self.state.lock();
         loop {
@@ -246,7 +241,7 @@ impl Shared {
                 drop(state);
                 let was_done = job();
                 state = self.state.lock();
-                state.turns += usize::from(was_done);
+                state.completed += usize::from(was_done);
             } else if state.closed {
                 return;
             } else {
@@ -279,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_password_is_reported_although_nobody_reads_the_result() {
+    fn a_wrong_password_is_reported_even_after_a_cancellation() {
         let (passwords, (report, reported)) = (Passwords::new(4), std::sync::mpsc::channel());
         let login =
             std::pin::pin!(passwords.verify(None, "guess".into(), None, 4, move || report.send(()).unwrap()));
@@ -323,7 +318,7 @@ mod tests {
     #[test]
     fn a_verified_password_needs_no_hashing_but_needs_its_turn() {
         let passwords = Passwords::new(4);
-        // bcrypt would reject it.
+        // bcrypt would reject this hash, so only the cached digest can accept the password.
         let hash = dummy_hash(4);
         passwords.verified.of(&hash).check("secret", || true);
         let log_in = || wait(passwords.verify(None, "secret".into(), Some(hash.clone()), 4, || ()));
@@ -343,8 +338,7 @@ mod tests {
         assert_eq!(Passwords::new(32).cost, DEFAULT_COST);
     }
 
-    /// Counted in rounds, not measured: users hashed at any cost, those whose hash is none, and those who do
-    /// not exist, all cost the same.
+    /// The test counts rounds instead of measuring time. Users with a hash of any cost, users with an invalid hash, and unknown users all cost the same.
     #[test]
     fn every_check_costs_as_much_as_the_most_expensive_hash() {
         let rounds = |hash: Option<&str>, ceiling: u32| {
@@ -377,9 +371,9 @@ mod tests {
     }
 
     #[test]
-    fn in_a_crowd_the_newest_go_first_and_the_oldest_are_not_forgotten() {
-        let (shared, order) = (Shared::default(), Arc::new(Mutex::new(Vec::new())));
-        for number in 0..CROWD + 5 {
+    fn a_long_queue_runs_newest_first_without_starving_the_oldest() {
+        let (shared, order) = (Queue::default(), Arc::new(Mutex::new(Vec::new())));
+        for number in 0..CROWDED_QUEUE + 5 {
             let order = Arc::clone(&order);
             let job = Box::new(move || {
                 order.lock().push(number);
@@ -393,8 +387,8 @@ mod tests {
     }
 
     #[test]
-    fn a_modest_client_goes_before_a_connection_that_fills_the_queue() {
-        let (mut state, modest) = (State { turns: 1, ..State::default() }, "127.0.0.1:1".parse().ok());
+    fn a_light_client_precedes_one_that_fills_the_queue() {
+        let (mut state, modest) = (QueueState { completed: 1, ..QueueState::default() }, "127.0.0.1:1".parse().ok());
         while state.add(None, Box::new(|| false)).is_ok() {}
         state.add(modest, Box::new(|| true)).unwrap();
         state.remove(0);

@@ -1,5 +1,8 @@
-//! `CAIRN_ROOT_PASSWORD` and `ETCD_ROOT_PASSWORD`: enable authentication before the first client is accepted. The second may be left
-//! over from an image that ignored it, so [`PasswordSetup::effect`] can spare the cluster.
+//! Enables authentication before the first client is accepted, if `CAIRN_ROOT_PASSWORD` or `ETCD_ROOT_PASSWORD` is set.
+//!
+//! Bitnami's image honors `ETCD_ROOT_PASSWORD`, but etcd's own image ignores it. So that variable may be a leftover, and enforcing it would lock out the clients of a cluster in use. [`PasswordSetup::effect`] decides whether it is enforced.
+//!
+//! In a container, a password also *opens the port*: unless the settings choose a client address, the member listens on all interfaces instead of only on localhost.
 
 use std::fmt;
 use std::sync::Once;
@@ -17,28 +20,28 @@ use crate::Member;
 /// The facts about a container that decide what its password does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PasswordSetup {
-    /// It is `CAIRN_ROOT_PASSWORD`, for which no other fact matters.
+    /// The password comes from `CAIRN_ROOT_PASSWORD`, which is always enforced.
     pub is_required: bool,
     /// `--listen-client-urls` or a configuration file chooses the client port.
     pub has_port: bool,
-    /// `--join` is given. Such a member detects its address, so the password supplies none.
+    /// `--join` is given. Such a member detects its own address, so the password is not what opens its port.
     pub has_join: bool,
     /// `--replica-of` or `--initial-cluster-state=existing` is given.
     pub joins_otherwise: bool,
     /// `ALLOW_NONE_AUTHENTICATION` opens the port with or without a password.
     pub allows_no_password: bool,
-    /// The data directory is neither Bitnami's nor Cairn's, and etcd's image ignores the password.
+    /// The data directory is at the path of neither Bitnami's image nor Cairn's, so the cluster may have run in etcd's image, which ignores the password.
     pub may_be_etcds_image: bool,
 }
 
 /// What a password does to a cluster without authentication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Effect {
-    /// It enables authentication.
-    Lock,
-    /// Nothing.
+    /// The password enables authentication.
+    EnableAuthentication,
+    /// The password has no effect.
     Ignore,
-    /// Nothing, so the port that it has opened serves only local clients.
+    /// The password does not enable authentication, so the port that it has opened serves only local clients.
     LocalOnly,
 }
 
@@ -48,22 +51,21 @@ impl PasswordSetup {
         !(self.has_port || self.has_join || self.allows_no_password)
     }
 
-    /// `is_in_use` is true if the cluster has been written to, so that it may have clients without a password.
+    /// Decides what the password does. `is_in_use` is true if the cluster has been written to, so that it may have clients without a password. `was_added` is true unless this process is an initial member.
     #[rustfmt::skip]
     fn effect(self, is_in_use: bool, was_added: bool) -> Effect {
         match self {
-            _ if self.is_required || !is_in_use                   => Effect::Lock,
+            _ if self.is_required || !is_in_use                   => Effect::EnableAuthentication,
             Self { may_be_etcds_image: true, has_port: true, .. } => Effect::Ignore,
-            _ if !was_added                                       => Effect::Lock,
+            _ if !was_added                                       => Effect::EnableAuthentication,
             _ if self.opens_port()                                => Effect::LocalOnly,
             _                                                     => Effect::Ignore,
         }
     }
 
-    /// The IDs prove most founders. Any other process was added, unless its files say that it has founded the cluster and its flags
-    /// do not say that it joins.
-    fn was_added(self, has_founders_ids: bool, has_founded: bool) -> bool {
-        !has_founders_ids && (self.has_join || self.joins_otherwise || !has_founded)
+    /// Whether this process was added to an existing cluster. Most initial members are recognized by their IDs. Any other process counts as added, unless its files record that it created the cluster and none of its flags makes it join one.
+    fn was_added(self, has_initial_ids: bool, created_cluster: bool) -> bool {
+        !has_initial_ids && (self.has_join || self.joins_otherwise || !created_cluster)
     }
 }
 
@@ -71,36 +73,37 @@ impl PasswordSetup {
 #[derive(Clone, PartialEq, Eq)]
 pub struct RootPassword {
     text: String,
-    /// What the settings say.
+    /// The settings that decide the password's effect.
     pub setup: PasswordSetup,
-    /// The member's files are those of a founder or of a restore. The start sets this.
-    pub(crate) has_founded: bool,
+    /// Whether the data directory records that this member created its cluster, or was restored. It is set during the start.
+    pub(crate) created_cluster: bool,
 }
 
 impl RootPassword {
+    /// Checks the length of a password.
+    ///
     /// # Errors
-    /// It is empty, or too long for bcrypt.
+    /// The password is empty, or too long for bcrypt.
     pub fn new(password: &str, setup: PasswordSetup) -> Result<Self, String> {
         match password.len() {
-            1..=LONGEST => Ok(Self { text: password.to_owned(), setup, has_founded: false }),
+            1..=LONGEST => Ok(Self { text: password.to_owned(), setup, created_cluster: false }),
             _ => Err(format!("the password must be 1 to {LONGEST} bytes long")),
         }
     }
 
     fn effect(&self, member: &Member, is_in_use: bool) -> Effect {
         let token = &member.config().cluster_token;
-        let has_founders_ids = is_founder(member.id(), &member.cluster(), member.cluster_id(), token);
-        self.setup.effect(is_in_use, self.setup.was_added(has_founders_ids, self.has_founded))
+        let has_initial_ids = is_initial_member(member.id(), &member.cluster(), member.cluster_id(), token);
+        self.setup.effect(is_in_use, self.setup.was_added(has_initial_ids, self.created_cluster))
     }
 }
 
-/// A founder's ID is a hash of its first peer URLs and the token, and the cluster's ID is a hash of the founders' IDs. The second
-/// still holds after the URLs have changed, as they do when a lone or restored member gets `--join`.
-fn is_founder(id: u64, cluster: &Cluster, of_cluster: u64, token: &str) -> bool {
+/// Whether the IDs prove that member `id` is an initial member. Such a member's ID is a hash of its first peer URLs and the token, and the cluster ID is a hash of the initial members' IDs. The check of the cluster ID still works after the URLs have changed, as they do when a lone or restored member gets `--join`.
+fn is_initial_member(id: u64, cluster: &Cluster, stored_cluster_id: u64, token: &str) -> bool {
     cluster.members.get(&id).is_some_and(|own| {
         id == member_id(&own.peer_urls, token)
-            || of_cluster == cluster_id(&[id])
-            || !own.is_learner && of_cluster == cluster_id(&cluster.voters())
+            || stored_cluster_id == cluster_id(&[id])
+            || !own.is_learner && stored_cluster_id == cluster_id(&cluster.voters())
     })
 }
 
@@ -110,8 +113,7 @@ impl fmt::Debug for RootPassword {
     }
 }
 
-/// The present effect of the member's password; none once authentication is enabled. A new cluster stays at revision 1 until then,
-/// even across restarts, since it accepts no client before.
+/// The current effect of the member's password, or None once authentication is enabled. A new cluster accepts no client before authentication is enabled, so it stays at revision 1 until then, even across restarts.
 fn effect(member: &Member) -> Option<Effect> {
     let password = member.config().root_password.as_ref().filter(|_| !member.auth().is_enabled())?;
     Some(password.effect(member, member.store().current_revision() > 1))
@@ -119,7 +121,7 @@ fn effect(member: &Member) -> Option<Effect> {
 
 /// The advice for a member whose password has no effect.
 pub fn password_advice(member: &Member) -> Option<&'static str> {
-    (effect(member)? != Effect::Lock).then_some(
+    (effect(member)? != Effect::EnableAuthentication).then_some(
         "ETCD_ROOT_PASSWORD has no effect, because the cluster already has data, so clients need no password. Run \
          `cairn user add root` and `cairn auth enable`, or remove the variable.",
     )
@@ -132,12 +134,12 @@ pub fn is_port_unprotected(member: &Member) -> bool {
 
 /// Returns once authentication is enabled, or the password has no effect. Each step can be repeated, so all members may do this at once.
 pub(crate) async fn enable_authentication(member: &Member, password: &RootPassword) {
-    if effect(member) == Some(Effect::Lock) && password.effect(member, true) != Effect::Lock {
-        // Until then, a new member may lack the cluster's data.
+    if effect(member) == Some(Effect::EnableAuthentication) && password.effect(member, true) != Effect::EnableAuthentication {
+        // The effect depends on whether the cluster has data, which a new member knows only once it has caught up.
         member.published().await;
     }
     if let Some(advice) = password_advice(member) {
-        // Each listener waits here.
+        // Each listener calls this function, but the warning is logged only once.
         static WARNING: Once = Once::new();
         let closed = if is_port_unprotected(member) {
             " Without authentication, only local clients can connect, unless you set --listen-client-urls."
@@ -178,7 +180,7 @@ async fn propose(member: &Member, password: &RootPassword) -> Result<(), Error> 
 mod tests {
     use super::*;
 
-    /// Every combination of the settings, of the use of the cluster, and of what the IDs and the files say about the founders.
+    /// Every combination of the settings, of the use of the cluster, and of the evidence that the IDs and the files give of an initial member.
     fn combinations() -> impl Iterator<Item = (PasswordSetup, [bool; 3])> {
         (0..1 << 8).map(|bits: u32| {
             let [has_port, has_join, joins_otherwise, allows_no_password, may_be_etcds_image, rest @ ..] =
@@ -197,52 +199,52 @@ mod tests {
         })
     }
 
-    fn effect(setup: PasswordSetup, [is_in_use, has_founders_ids, has_founded]: [bool; 3]) -> Effect {
-        setup.effect(is_in_use, setup.was_added(has_founders_ids, has_founded))
+    fn effect(setup: PasswordSetup, [is_in_use, has_initial_ids, created_cluster]: [bool; 3]) -> Effect {
+        setup.effect(is_in_use, setup.was_added(has_initial_ids, created_cluster))
     }
 
     #[test]
-    fn no_added_member_locks_a_cluster_in_use_and_no_opened_port_is_unprotected() {
-        for (setup, facts @ [is_in_use, has_founders_ids, has_founded]) in combinations() {
+    fn added_members_spare_used_clusters_and_opened_ports_are_protected() {
+        for (setup, facts @ [is_in_use, has_initial_ids, created_cluster]) in combinations() {
             let effect = effect(setup, facts);
-            let is_added = !has_founders_ids && !has_founded;
-            assert!(!(is_added && is_in_use && effect == Effect::Lock), "{setup:?} {facts:?}");
+            let is_added = !has_initial_ids && !created_cluster;
+            assert!(!(is_added && is_in_use && effect == Effect::EnableAuthentication), "{setup:?} {facts:?}");
             assert!(!(setup.opens_port() && effect == Effect::Ignore), "{setup:?} {facts:?}");
-            assert!(is_in_use || effect == Effect::Lock, "{setup:?} {facts:?}");
-            assert_eq!(self::effect(PasswordSetup { is_required: true, ..setup }, facts), Effect::Lock);
+            assert!(is_in_use || effect == Effect::EnableAuthentication, "{setup:?} {facts:?}");
+            assert_eq!(self::effect(PasswordSetup { is_required: true, ..setup }, facts), Effect::EnableAuthentication);
         }
     }
 
     #[test]
-    fn a_founder_locks_a_cluster_in_use_unless_it_may_have_run_in_etcds_image() {
-        for (setup, facts @ [is_in_use, has_founders_ids, _]) in combinations() {
-            if is_in_use && has_founders_ids {
+    fn an_initial_member_enforces_the_password_outside_etcds_image() {
+        for (setup, facts @ [is_in_use, has_initial_ids, _]) in combinations() {
+            if is_in_use && has_initial_ids {
                 let is_spared = setup.may_be_etcds_image && setup.has_port;
-                assert_eq!(effect(setup, facts) == Effect::Lock, !is_spared, "{setup:?} {facts:?}");
+                assert_eq!(effect(setup, facts) == Effect::EnableAuthentication, !is_spared, "{setup:?} {facts:?}");
             }
         }
     }
 
     #[test]
-    fn founders_are_told_from_added_members() {
+    fn initial_members_are_distinguished_from_added_ones() {
         let member = |url: &str, token, is_learner| {
             let peer_urls = vec![url.to_owned()];
             apply::Member { id: member_id(&peer_urls, token), peer_urls, is_learner, ..Default::default() }
         };
         let (a, b) = (member("a", "first", false), member("b", "first", false));
         let (voter, learner) = (member("c", "time", false), member("d", "time", true));
-        for (founders, added, token) in [
+        for (initial_members, added, token) in [
             (vec![&a], vec![&voter, &learner], "other"),
             (vec![&a, &b], vec![&voter, &learner], "first"),
             (vec![&a, &b], vec![&learner], "other"),
         ] {
-            let ids: Vec<u64> = founders.iter().map(|founder| founder.id).collect();
-            let members = founders.into_iter().chain(added).map(|one| (one.id, one.clone())).collect();
+            let ids: Vec<u64> = initial_members.iter().map(|initial| initial.id).collect();
+            let members = initial_members.into_iter().chain(added).map(|one| (one.id, one.clone())).collect();
             let cluster = Cluster { members, ..Cluster::default() };
-            // A replica is none of the members.
+            // A replica is not in the member list.
             for id in cluster.members.keys().chain(&[7]) {
                 assert_eq!(
-                    is_founder(*id, &cluster, cluster_id(&ids), token),
+                    is_initial_member(*id, &cluster, cluster_id(&ids), token),
                     ids.contains(id),
                     "{cluster:?}"
                 );

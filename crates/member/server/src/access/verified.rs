@@ -1,7 +1,6 @@
 //! Remembers which password has matched a hash, so that clients that reconnect together need bcrypt once for each user.
 //!
-//! Only an HMAC of the password is kept, in memory, with a random key. It belongs to one hash. A new password or a new user of the
-//! same name has another hash, so no login depends on when the digest is dropped.
+//! Only an HMAC of the password is kept, in memory, with a random key. The HMAC is filed under the bcrypt hash that it has matched. A new password, or a new user of the same name, has another hash, so a stale HMAC can never log a client in.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -20,7 +19,7 @@ impl VerifiedPasswords {
         Arc::clone(self.0.lock().entry(hash.to_owned()).or_default())
     }
 
-    /// Drops the records of all other hashes.
+    /// Keeps only the records of these hashes.
     pub(super) fn retain<'a>(&self, hashes: impl Iterator<Item = &'a [u8]>) {
         let mut records = self.0.lock();
         if !records.is_empty() {
@@ -35,7 +34,7 @@ impl VerifiedPasswords {
 pub(super) struct Verified(OnceLock<(hmac::Key, hmac::Tag)>);
 
 impl Verified {
-    /// True if the password has matched before, or if `matches_hash` says that it does.
+    /// True if the password has matched before, or if `matches_hash` returns true.
     pub(super) fn check(&self, password: &str, matches_hash: impl FnOnce() -> bool) -> bool {
         if let Some((key, digest)) = self.0.get()
             && hmac::verify(key, password.as_bytes(), digest.as_ref()).is_ok()
@@ -45,7 +44,7 @@ impl Verified {
         let is_right = matches_hash();
         if is_right && let Ok(key) = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new()) {
             let digest = hmac::sign(&key, password.as_bytes());
-            // Another thread may have been faster.
+            // Another thread may already have stored a digest of the same password.
             let _ = self.0.set((key, digest));
         }
         is_right

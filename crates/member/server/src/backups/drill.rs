@@ -1,10 +1,10 @@
-//! The restore drill, within the memory and the disk space that clients leave.
+//! The restore drill: a test restore of the newest backup. It uses only the memory and the disk space that clients do not need.
 
 use std::fs::{self, File};
 use std::path::Path;
 
 use api::key_range::KeyRange;
-use backup::{Archive, Error, Room, Route};
+use backup::{Archive, Error, Budget, Route};
 use tokio::runtime::Handle;
 
 use crate::jobs::{Job, Needs, check_room, check_start};
@@ -13,10 +13,10 @@ use crate::member::Member;
 /// The disk space that must be available at each check while the drill runs.
 const DISK_STEP: u64 = 16 << 20;
 
-/// Restores a route beside the member's data, and compares the hashes of both. It blocks the calling thread.
+/// Restores `route` into a temporary directory beside the member's data, and compares the hashes of the two stores. Blocks the calling thread.
 ///
 /// # Errors
-/// [`Error::Skipped`] if memory or disk space is short, at the beginning or later. Otherwise the restore has failed.
+/// [`Error::Skipped`] if memory or disk space is short, at the beginning or later. Any other error means that the restore has failed.
 pub(crate) fn run(member: &Member, archive: &Archive, route: &Route, runtime: &Handle) -> Result<(), Error> {
     let _paced = member.backend().give_way();
     let result = restore(member, archive, route, runtime);
@@ -34,22 +34,22 @@ fn restore(member: &Member, archive: &Archive, route: &Route, runtime: &Handle) 
     fs::create_dir_all(&dir).map_err(|error| Error::Local(format!("{}: {error}", dir.display())))?;
     let check = |memory| check_room(member, Needs { memory, disk: DISK_STEP });
     let expected = controllers::backups::expected_hash(member.store(), route);
-    let restored = runtime.block_on(backup::rehearse(archive, route, &dir, Room::Shared(&check)));
+    let restored = runtime.block_on(backup::replay_for_drill(archive, route, &dir, Budget::Shared(&check)));
     remove(&dir);
     controllers::backups::check_drill(expected, route, &restored?)
 }
 
-/// An estimate from the member's state, at which the route ends.
+/// Estimates the memory and the disk space of a drill from the member's own state, which is about what the drill restores.
 fn needs(member: &Member, route: &Route) -> Needs {
     let versions = member.store().sizes(&KeyRange::all()).versions as usize;
     let leases = member.lessor().lock().len();
-    // The store begins with the state of the full backup, and ends with the member's.
+    // The restored store starts at the size of the full backup, and reaches that of the member's store. Both sizes get a margin.
     let first = (route.full.size / 4).saturating_mul(5);
     let last = member.backend().size_in_use() / 2 * 3;
     Needs { memory: backup::drill_memory(route, versions, leases), disk: first.max(last).max(DISK_STEP) }
 }
 
-/// Removes the drill's files, and frees their space in steps. After a failure, the next start does.
+/// Removes the drill's files, and frees their space in steps. If that fails, the member's next start removes them.
 fn remove(dir: &Path) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if let Ok(file) = File::options().write(true).open(entry.path()) {

@@ -1,4 +1,6 @@
-//! This machine, as `--restore-if-empty` needs to know it: its peers, and what it has seen during earlier starts.
+//! Gives `--restore-if-empty` the facts that it checks before it restores a backup onto a machine without data: whether a cluster still runs at the peer URLs, and what the other machines report.
+//!
+//! An *objection* is another machine's reason against starting an empty cluster, such as backups that only it can see. A *hold* is a record in the data directory that blocks the restore, because an earlier start has found the cluster running.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -8,7 +10,7 @@ use controllers::joining::{Probe, probe};
 use datadir::{Fact, HeldRestore};
 
 use crate::config::Config;
-use crate::duty_host::PeerClient;
+use crate::controller_host::PeerClient;
 
 /// A machine that has found no cluster to join.
 pub struct EmptyMachine<'a> {
@@ -17,7 +19,7 @@ pub struct EmptyMachine<'a> {
 }
 
 impl EmptyMachine<'_> {
-    /// The machine with these settings, which name the founders that its search has found.
+    /// Describes this machine. `config` lists the initial members that the search of `--join` has found.
     pub fn new(config: &Config) -> EmptyMachine<'_> {
         EmptyMachine { config, peers: PeerClient::of(config) }
     }

@@ -6,19 +6,19 @@ use parking_lot::Mutex;
 use raft::{Entry, Index, Term};
 
 use crate::calls::log::{self, Log, LogError};
-use crate::duty_host::PeerClient;
+use crate::controller_host::PeerClient;
 use crate::member::Member;
 
-/// How long a member may send nothing in one request.
-const SILENCE: Duration = Duration::from_secs(5);
+/// The time without data after which a request fails.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the backups wait for a connected member that does not respond. After that, a gap is the smaller loss.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// How long the backups wait for a connected member that does not respond. After that, a gap in the backups does less harm than a further delay.
+const MAX_WAIT: Duration = Duration::from_secs(120);
 
 /// The WALs of the other members.
 #[derive(Default)]
 pub(super) struct PeerLogs {
-    /// The term and the time in which a member first did not respond, unless a later read has had a result.
+    /// The term and the time of the first request that got no response. A later read with a result clears it.
     silent_since: Mutex<Option<(u64, Duration)>>,
 }
 
@@ -31,7 +31,7 @@ impl PeerLogs {
         upto: Index,
     ) -> Result<Option<(Term, Vec<Entry>)>, String> {
         let cluster = member.cluster();
-        let mut silence = None;
+        let mut no_response = None;
         for peer in
             controllers::backups::connected_peers(member).iter().filter_map(|id| cluster.members.get(id))
         {
@@ -45,7 +45,7 @@ impl PeerLogs {
                     }
                 }
                 Err(LogError::NoResponse(error)) => {
-                    silence = Some(format!("cannot read the WAL of member {}: {error}", peer.name));
+                    no_response = Some(format!("cannot read the WAL of member {}: {error}", peer.name));
                 }
                 // The peer runs etcd, or shares no credential with this member. A retry would only delay the next full backup.
                 Err(LogError::Refused(error)) => {
@@ -55,9 +55,9 @@ impl PeerLogs {
         }
         let mut silent_since = self.silent_since.lock();
         let (term, now) = (member.raft().term(), member.now());
-        silent_since.take_if(|(earlier, _)| silence.is_none() || *earlier != term);
-        match silence {
-            Some(error) if now < silent_since.get_or_insert((term, now)).1 + PATIENCE => Err(error),
+        silent_since.take_if(|(earlier, _)| no_response.is_none() || *earlier != term);
+        match no_response {
+            Some(error) if now < silent_since.get_or_insert((term, now)).1 + MAX_WAIT => Err(error),
             _ => Ok(None),
         }
     }
@@ -68,10 +68,10 @@ async fn request(member: &Member, peer: &apply::Member, after: Index) -> Result<
     let network = PeerClient::of(member.config());
     let mut failure = LogError::Refused("it has no peer URL".to_owned());
     for url in &peer.peer_urls {
-        match log::request(&network, url, Some(after), SILENCE).await {
+        match log::request(&network, url, Some(after), IDLE_TIMEOUT).await {
             Ok(log) if log.id == peer.id && log.cluster_id == member.cluster_id() => return Ok(log),
             Ok(_) => return Err(LogError::Refused("another process has its peer URL".to_owned())),
-            Err(silence @ LogError::NoResponse(_)) => failure = silence,
+            Err(no_response @ LogError::NoResponse(_)) => failure = no_response,
             Err(refusal) => return Err(refusal),
         }
     }

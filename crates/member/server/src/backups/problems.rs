@@ -1,4 +1,4 @@
-//! What is wrong with the scheduled backups.
+//! The problems that `cairn status` reports about the scheduled backups: failures, overdue backups and drills, and gaps.
 
 use std::time::Duration;
 
@@ -8,30 +8,30 @@ use backup::{Schedule, Status, time_text};
 
 use crate::member::Member;
 
-/// How many seconds an increment and a drill may be overdue.
+/// The seconds by which an increment may be late before that is a problem. `DRILL_LATE` is the limit for a drill.
 const BACKUP_LATE: i64 = 600;
 const DRILL_LATE: i64 = 7_200;
 
-/// Only the leader has any.
+/// The current problems of the backups. Only the leader writes backups, so other members report none.
 pub fn backup_problems(member: &Member) -> Vec<Problem> {
     let is_writer = member.raft().is_leader() && !crate::is_superseded(member);
     let Some(backups) = member.config().backup.as_ref().filter(|_| is_writer) else { return Vec::new() };
     let now = backup::unix_time();
     let elected = now.saturating_sub_unsigned(member.recent.tenure(member.now()).as_secs());
     let (status, plan) = (member.scheduled_backups.status(), &backups.plan);
-    let originals = member.scheduled_backups.control.originals().into_iter().map(|original| {
-        let fact = original.describe(member.cluster_id());
+    let source_clusters = member.scheduled_backups.control.source_clusters().into_iter().map(|source| {
+        let fact = source.describe(member.cluster_id());
         let step = format!(
             "{} If this cluster is only a copy, give it another --backup-url instead.",
             Kind::OldClusterRuns.next_step()
         );
-        Kind::OldClusterRuns.with(fact).instead(step).about(format!("{:x}", original.cluster))
+        Kind::OldClusterRuns.with(fact).instead(step).about(format!("{:x}", source.cluster))
     });
-    originals.chain(judge(&status, plan.increments, plan.drills.as_ref(), elected, now)).collect()
+    source_clusters.chain(status_problems(&status, plan.increments, plan.drills.as_ref(), elected, now)).collect()
 }
 
-/// Nothing is overdue before the leader has had time for it, as after a cluster was stopped for a day.
-fn judge(
+/// The problems that follow from the status of the backups. Nothing counts as overdue until the leader, elected at `elected`, has had time to do it. So a cluster that was stopped for a day raises no warning.
+fn status_problems(
     status: &Status,
     increments: Duration,
     drills: Option<&Schedule>,
@@ -53,10 +53,10 @@ fn judge(
         found
             .push(Kind::BackupOld.advise(format!("No backup has been written since {}.", time_text(newest))));
     }
-    let then = now - DRILL_LATE;
+    let drill_deadline = now - DRILL_LATE;
     let was_due =
-        |drills: &Schedule| status.drilled.is_none_or(|last| last < then && drills.is_due(last, then));
-    if elected < then && drills.is_some_and(was_due) {
+        |drills: &Schedule| status.drilled.is_none_or(|last| last < drill_deadline && drills.is_due(last, drill_deadline));
+    if elected < drill_deadline && drills.is_some_and(was_due) {
         found.push(Kind::BackupUnverified.advise(
             "A restore drill (a test restore of the newest backup) is overdue: none has succeeded on \
              schedule.",
@@ -83,7 +83,7 @@ mod tests {
         const NOW: i64 = 100 * DAY;
         let names = |status: &Status, days: Option<i64>, elected| {
             let drills = days.map(|days| Schedule::Every(days * DAY));
-            let found = judge(status, Duration::from_secs(20), drills.as_ref(), elected, NOW);
+            let found = status_problems(status, Duration::from_secs(20), drills.as_ref(), elected, NOW);
             Vec::from_iter(found.into_iter().map(|one| one.name)).join(" ")
         };
         let mut status = Status::default();

@@ -1,5 +1,4 @@
-//! This member as the source of scheduled backups. They have a thread and a runtime of their own, so that a slow or unreachable
-//! bucket delays no client.
+//! Runs the scheduled backups, with this member as their [`Source`]. They have a thread and a runtime of their own, so that a slow or unreachable bucket delays no client.
 
 use std::mem::replace;
 use std::sync::Arc;
@@ -10,7 +9,7 @@ use apply::backups::Change;
 use apply::snapshot::Format;
 use apply::{Cluster, Published};
 use backup::{
-    Archive, Beginning, Control, Error, Full, Moment, Moments, Origin, Route, Source, Taken, Unrestored,
+    Archive, DataOrigin, Control, Error, Full, Moment, TimeIndex, Origin, Route, Source, PendingFull, Unrestored,
     time_text, unix_time,
 };
 use clock::Backoff;
@@ -30,12 +29,11 @@ use crate::member::Member;
 use crate::snapshots::save::{SaveError, begin_save};
 use crate::spawn;
 
-/// The pieces of a full backup that are read ahead of the upload.
-const AHEAD: usize = 8;
+/// How many pieces of a full backup are read ahead of the upload.
+const READ_AHEAD: usize = 8;
 
-/// The intervals between checks of the other clusters' backups: the first, which a critical problem keeps, the longest with a
-/// warning, and the longest without.
-const OTHER_BACKUPS: [Duration; 3] =
+/// The intervals between checks of the other clusters' backups at `--backup-url`. The interval starts at the first value, and stays there while a problem is critical. Otherwise it grows to the second value while there is a warning, and to the third without one.
+const CHECK_INTERVALS: [Duration; 3] =
     [Duration::from_secs(25), Duration::from_secs(600), Duration::from_secs(3_600)];
 
 /// What the member shares with its backup thread.
@@ -48,12 +46,12 @@ pub struct ScheduledBackups {
 }
 
 impl ScheduledBackups {
-    /// How the backups go, as far as this member knows.
+    /// The status of the backups, as far as this member knows it.
     pub fn status(&self) -> backup::Status {
         self.control.status()
     }
 
-    /// The leader's report that the cluster has begun empty beside older backups.
+    /// The leader's finding that the cluster has started empty, although `--backup-url` has older backups.
     pub fn unrestored(&self) -> Option<Unrestored> {
         self.status().timeline.and(self.unrestored.lock().clone())
     }
@@ -115,9 +113,9 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
     let Origin { parent, state, failover, .. } = member.identity.at_start.identity.origin.clone();
     let handover = member.cluster().lineage.succession.as_ref().map(|succession| succession.index);
     let may_be_empty = state.is_none() && !member.config().allow_empty_start;
-    // etcd's tools leave no record of a restore.
-    let is_etcds = member.config().dir().converted().is_ok_and(|kept| !kept.is_empty());
-    let beginning = Beginning {
+    // A directory that was converted from etcd may have been restored by etcd's tools, which leave no record of that.
+    let was_converted = member.config().dir().converted().is_ok_and(|kept| !kept.is_empty());
+    let beginning = DataOrigin {
         parent,
         is_restored: state.is_some() && failover.is_none() && handover.is_none(),
         is_forced: member.config().duties.force_new_cluster,
@@ -125,7 +123,7 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
         is_unchosen: may_be_empty
             && handover.is_none()
             && !member.config().duties.force_new_cluster
-            && !is_etcds,
+            && !was_converted,
     };
     let source = ThisMember { member: Arc::clone(member), reader, peer_logs: PeerLogs::default(), beginning };
     // A drill that was interrupted has left its files.
@@ -155,7 +153,7 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
 async fn check_other_backups(member: &Member, backups: &Backups, may_be_empty: bool) {
     let (shared, cluster, restores) =
         (&member.scheduled_backups, member.cluster_id(), member.config().restore_if_empty);
-    let [first, with_warning, without] = OTHER_BACKUPS;
+    let [first, with_warning, without] = CHECK_INTERVALS;
     let mut backoff = Backoff::new(first, without);
     let mut may_lack_older = true;
     while may_lack_older || restores {
@@ -163,7 +161,7 @@ async fn check_other_backups(member: &Member, backups: &Backups, may_be_empty: b
             tokio::time::sleep(Duration::from_secs(1)).await;
             continue;
         };
-        // The writer reports a bucket that fails.
+        // An error is ignored here, because the task that writes the backups reports a failing bucket.
         if restores
             && let Ok(found) = backups.store().forecast(cluster, own).await
             && let (None, Some(advice)) = (replace(&mut *shared.forecast.lock(), found.clone()), found)
@@ -203,9 +201,9 @@ pub(crate) fn wind_down(member: &Member) {
     }
 }
 
-/// Ends the backup thread, which first saves all that the member has applied. The stop began at `began`.
+/// Stops the backup thread, which first backs up all that the member has applied. `began` is the time at which the member began to stop.
 pub(crate) fn finish(member: &Member, began: Duration) {
-    member.moments().note(unix_time());
+    member.time_index().sample(unix_time());
     backups::finish(&member.scheduled_backups.control, member.now().saturating_sub(began));
 }
 
@@ -247,7 +245,7 @@ pub fn backup_health(member: &Member) -> Option<BackupHealth> {
     })
 }
 
-/// Writes a full backup now. With `start_over`, it does so also at a location that lacks the cluster's earlier backups.
+/// Writes a full backup now. With `start_over`, writes it even to a location that lacks the cluster's earlier backups.
 ///
 /// # Errors
 /// The member has no `--backup-url` or does not lead, or the backup failed.
@@ -271,7 +269,7 @@ struct ThisMember {
     member: Arc<Member>,
     reader: LogReader,
     peer_logs: PeerLogs,
-    beginning: Beginning,
+    beginning: DataOrigin,
 }
 
 impl Source for ThisMember {
@@ -303,7 +301,7 @@ impl Source for ThisMember {
         self.member.scheduled_backups.quorum.record(&*self.member, change, term).await
     }
 
-    fn beginning(&self) -> Beginning {
+    fn beginning(&self) -> DataOrigin {
         self.beginning
     }
 
@@ -319,8 +317,8 @@ impl Source for ThisMember {
         backups::has_handed_over(self.member.engine())
     }
 
-    fn is_outvoted(&self) -> bool {
-        backups::is_outvoted(self.member.engine())
+    fn differs_from_majority(&self) -> bool {
+        backups::is_diverged(self.member.engine())
     }
 
     async fn confirm(&self, term: u64) -> bool {
@@ -343,8 +341,8 @@ impl Source for ThisMember {
         crate::run::random()
     }
 
-    fn moments(&self) -> &Moments {
-        self.member.moments()
+    fn moments(&self) -> &TimeIndex {
+        self.member.time_index()
     }
 
     fn logged(&self) -> u64 {
@@ -357,7 +355,7 @@ impl Source for ThisMember {
         upto: Index,
         bytes: usize,
     ) -> Result<Option<(Term, Vec<Entry>)>, String> {
-        // A later increment would make this timeline look like a rival of the promoted replica's. The tail of a stop does not.
+        // After a promotion, a further increment would make this timeline compete with that of the promoted replica. The last increment of a member that is stopping does not.
         if crate::is_superseded(&self.member) && !self.member.phases.stopping.is_set() {
             return Err("a promoted replica has replaced this cluster, and now writes the backups".to_owned());
         }
@@ -374,37 +372,37 @@ impl Source for ThisMember {
         self.peer_logs.read(&self.member, after, upto).await
     }
 
-    async fn take(&self) -> Result<Taken, String> {
-        let words = |SaveError::Failed(why)| why;
-        // Read first, since the size of a large state takes seconds to compute.
+    async fn take(&self) -> Result<PendingFull, String> {
+        let message = |SaveError::Failed(why)| why;
+        // The time is read first, because computing the size of a large state can last seconds.
         let (time, (begin, begun)) = (unix_time(), oneshot::channel());
         let mut backup = begin_save(&self.member, admission::Permit::default(), Format::Bolt, |taken| {
             drop(begin.send(taken))
         })
-        .map_err(words)?;
+        .map_err(message)?;
         let begun = match begun.await {
             Ok(begun) => begun,
             Err(_) => {
-                let why = backup.recv().await.and_then(Result::err).map(words);
+                let why = backup.recv().await.and_then(Result::err).map(message);
                 return Err(why.unwrap_or_else(|| "cannot read the database for the backup".to_owned()));
             }
         };
-        let (send, pieces) = mpsc::channel(AHEAD);
+        let (send, pieces) = mpsc::channel(READ_AHEAD);
         tokio::spawn(async move {
             while let Some(piece) = backup.recv().await {
-                if send.send(piece.map(|piece| piece.bytes).map_err(words)).await.is_err() {
+                if send.send(piece.map(|piece| piece.bytes).map_err(message)).await.is_err() {
                     return;
                 }
             }
         });
         let moment = Moment { time, index: begun.meta.index.0, revision: begun.revision };
-        Ok(Taken { moment, meta: begun.meta, size: begun.bytes, pieces })
+        Ok(PendingFull { moment, meta: begun.meta, size: begun.bytes, pieces })
     }
 
     async fn drill(&self, archive: &Archive, route: Route) -> Result<(), Error> {
         let (member, archive, runtime) = (Arc::clone(&self.member), archive.clone(), Handle::current());
         let (done, result) = oneshot::channel();
-        // It needs the stack of the thread that applies entries.
+        // The drill applies entries, so it needs as large a stack as the apply thread.
         let thread = std::thread::Builder::new().name("backup-drill".to_owned()).stack_size(TXN_STACK_BYTES);
         let started = thread.spawn(move || drop(done.send(drill::run(&member, &archive, &route, &runtime))));
         started.map_err(|error| Error::Local(error.to_string()))?;

@@ -1,8 +1,6 @@
 //! The first start of a member, which creates a cluster with others or joins one.
 //!
-//! The first members of a cluster need not communicate: each of them computes the same ids and first entries from the
-//! same flags, so their logs are equal before the first message. A member that joins later gets its id from the other
-//! members, which have it since it was added, and starts with an empty log.
+//! The initial members of a cluster need not communicate: each computes the same IDs and first entries from the same flags, so their logs are equal before the first message. A member that joins later starts with an empty log. It gets its ID from the other members, which assigned the ID at `member add`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,9 +11,9 @@ use controllers::membership::versions;
 use raft::{Entry, HardState};
 
 use crate::bootstrap::urls;
-use crate::calls::members::{self, Failures, Known};
+use crate::calls::members::{self, Failures, ClusterInfo};
 use crate::config::{ClusterState, Config};
-use crate::duty_host::PeerClient;
+use crate::controller_host::PeerClient;
 
 /// The time limit of each request of a member that joins (etcd's number).
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,18 +23,18 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct FirstStart {
     pub(crate) id: u64,
     pub(crate) cluster_id: u64,
-    /// The hard state, by which all of `entries` are committed.
+    /// The hard state, which marks all of `entries` as committed.
     pub(crate) hard_state: Option<HardState>,
-    /// One configuration entry for each first member; none for a member that joins.
+    /// One configuration entry for each initial member. It is empty for a member that joins.
     pub(crate) entries: Vec<Entry>,
-    /// The other members, for one that joins: its log will contain them only later.
+    /// The other members, if this member joins: its log will list them only later.
     pub(crate) remotes: Vec<Member>,
 }
 
-/// Computes them, and may ask other members, in limited time.
+/// Computes the identity and the first entries of this member. It may send requests to other members, each with a timeout.
 ///
 /// # Errors
-/// In etcd's words, why this member can do neither.
+/// The member can neither create nor join the cluster. The message is etcd's.
 pub(crate) fn decide(config: &Config) -> Result<FirstStart, String> {
     if !config.duties.initial_cluster.contains_key(&config.duties.name) {
         return Err(format!(
@@ -52,14 +50,14 @@ pub(crate) fn decide(config: &Config) -> Result<FirstStart, String> {
 
 /// The members in `--initial-cluster`, in the order of their ids.
 fn named(config: &Config) -> Result<BTreeMap<u64, Member>, String> {
-    founders(&config.duties.initial_cluster, &config.cluster_token)
+    initial_members(&config.duties.initial_cluster, &config.cluster_token)
 }
 
-/// The members of a new cluster, given the peer URLs of each by its name, in the order of their ids.
+/// The initial members of a new cluster by their IDs. `named` maps each member's name to its peer URLs.
 ///
 /// # Errors
-/// In etcd's words: two of them would have the same id.
-pub fn founders(named: &BTreeMap<String, Vec<String>>, token: &str) -> Result<BTreeMap<u64, Member>, String> {
+/// Two members would have the same ID. The message is etcd's.
+pub fn initial_members(named: &BTreeMap<String, Vec<String>>, token: &str) -> Result<BTreeMap<u64, Member>, String> {
     let mut members = BTreeMap::new();
     for (name, peer_urls) in named {
         let mut peer_urls = peer_urls.clone();
@@ -89,15 +87,15 @@ fn create_cluster(config: &Config) -> Result<FirstStart, String> {
     let id = own.map(|member| member.id).unwrap_or_default();
     let urls = others_urls(members.values(), &config.duties.name);
     if !urls.is_empty() {
-        // Detects a lost disk: the other members know one with this id, and have its promises.
+        // Detects a lost disk: the other members know that a member with this ID has run, and rely on its votes and acknowledgments.
         let limit = config.bootstrap_timeout;
-        let known = members::ask_any(&PeerClient::of(config), urls, limit, Failures::Expected, |_| true).ok();
+        let known = members::request_from_any(&PeerClient::of(config), urls, limit, Failures::Expected, |_| true).ok();
         if known.is_some_and(|known| was_started(&known.members, id)) {
-            return Err(bootstrapped(config, id));
+            return Err(already_bootstrapped(config, id));
         }
     }
     let ids: Vec<u64> = members.keys().copied().collect();
-    let (hard_state, entries) = controllers::startup::founding_entries(members.values());
+    let (hard_state, entries) = controllers::startup::initial_entries(members.values());
     Ok(FirstStart {
         id,
         cluster_id: cluster_id(&ids),
@@ -107,8 +105,8 @@ fn create_cluster(config: &Config) -> Result<FirstStart, String> {
     })
 }
 
-/// Begins with etcd's words.
-fn bootstrapped(config: &Config, id: u64) -> String {
+/// The error for a member that has run before and has lost its data. It begins with etcd's message.
+fn already_bootstrapped(config: &Config, id: u64) -> String {
     let name = &config.duties.name;
     let urls = config.duties.initial_cluster.get(name).map(|urls| urls.join(",")).unwrap_or_default();
     format!(
@@ -129,11 +127,11 @@ fn was_started(members: &[Member], id: u64) -> bool {
 fn join(config: &Config) -> Result<FirstStart, String> {
     let named = named(config)?;
     let urls = others_urls(named.values(), &config.duties.name);
-    let knows = |known: &Known| assign(&named, &known.members, &config.duties.name).is_ok();
-    let known = members::ask_any(&PeerClient::of(config), urls, JOIN_TIMEOUT, Failures::Logged, knows)
-        .map_err(|words| format!("cannot fetch cluster info from peer urls: {words}"))?;
-    let validating = |words| format!("error validating peerURLs {}: {words}", show(&known));
-    let own = assign(&named, &known.members, &config.duties.name).map_err(validating)?;
+    let matches_flags = |known: &ClusterInfo| find_own_id(&named, &known.members, &config.duties.name).is_ok();
+    let known = members::request_from_any(&PeerClient::of(config), urls, JOIN_TIMEOUT, Failures::Logged, matches_flags)
+        .map_err(|error| format!("cannot fetch cluster info from peer urls: {error}"))?;
+    let validation_error = |error| format!("error validating peerURLs {}: {error}", show(&known));
+    let own = find_own_id(&named, &known.members, &config.duties.name).map_err(validation_error)?;
     let others: Vec<Member> = known.members.iter().filter(|member| member.id != own).cloned().collect();
     let cluster = Cluster {
         members: known.members.iter().map(|member| (member.id, member.clone())).collect(),
@@ -147,7 +145,7 @@ fn join(config: &Config) -> Result<FirstStart, String> {
     if was_started(&known.members, own) {
         // A member with this id has given votes and acknowledgements that an empty disk does not have: it could vote
         // twice, and acknowledged entries could be lost.
-        return Err(bootstrapped(config, own));
+        return Err(already_bootstrapped(config, own));
     }
     let learners = known.members.iter().filter(|member| member.is_learner).count();
     if learners > config.duties.learner_limit() {
@@ -165,9 +163,8 @@ fn join(config: &Config) -> Result<FirstStart, String> {
     })
 }
 
-/// Finds the members of the cluster among the named ones by their peer URLs, and returns the id of the one
-/// called `name`.
-fn assign(named: &BTreeMap<u64, Member>, known: &[Member], name: &str) -> Result<u64, String> {
+/// Matches the cluster's members (`known`) with those of `--initial-cluster` (`named`) by their peer URLs. Returns the ID of the member called `name`.
+fn find_own_id(named: &BTreeMap<u64, Member>, known: &[Member], name: &str) -> Result<u64, String> {
     if known.len() != named.len() {
         return Err("member count is unequal".to_owned());
     }
@@ -188,7 +185,7 @@ fn assign(named: &BTreeMap<u64, Member>, known: &[Member], name: &str) -> Result
     own.ok_or_else(|| format!("couldn't find local name {name:?} among the members of the cluster"))
 }
 
-fn show(known: &Known) -> String {
+fn show(known: &ClusterInfo) -> String {
     let member =
         |member: &Member| format!("{:x} {:?} [{}]", member.id, member.name, member.peer_urls.join(" "));
     let members: Vec<String> = known.members.iter().map(member).collect();
@@ -207,7 +204,7 @@ mod tests {
         let initial_cluster =
             urls.iter().map(|(name, url)| ((*name).to_owned(), vec![(*url).to_owned()])).collect();
         Config {
-            duties: controllers::DutySettings {
+            duties: controllers::ControllerSettings {
                 name: name.to_owned(),
                 initial_cluster,
                 ..Default::default()
@@ -220,7 +217,7 @@ mod tests {
     /// The ids that etcd 3.5.1 logs for these flags, and the entries that it writes.
     #[test]
     fn bootstrap_ids_and_entries_equal_etcds() {
-        // No member listens there; another process may, for a moment.
+        // No member listens at this address, though an unrelated process might, briefly.
         let urls = [
             ("a", "http://127.0.0.1:17380"),
             ("b", "http://127.0.0.1:27380"),
@@ -252,10 +249,10 @@ mod tests {
         let named = named(&config).unwrap();
         let known = |id, url: &str| Member { id, peer_urls: vec![url.to_owned()], ..Member::default() };
         let cluster = [known(7, "http://127.0.0.1:1"), known(8, "http://127.0.0.2:1")];
-        assert_eq!(assign(&named, &cluster, "b"), Ok(8));
-        assert_eq!(assign(&named, &cluster[..1], "b"), Err("member count is unequal".to_owned()));
+        assert_eq!(find_own_id(&named, &cluster, "b"), Ok(8));
+        assert_eq!(find_own_id(&named, &cluster[..1], "b"), Err("member count is unequal".to_owned()));
         let stranger = [known(7, "http://127.0.0.1:1"), known(8, "http://127.0.0.9:1")];
-        let error = assign(&named, &stranger, "b").unwrap_err();
+        let error = find_own_id(&named, &stranger, "b").unwrap_err();
         assert_eq!(error, "PeerURLs: no match found for existing member (8, [http://127.0.0.9:1])");
     }
 }

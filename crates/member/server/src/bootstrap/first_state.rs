@@ -1,7 +1,7 @@
-//! Records the facts by which [`controllers::identity`] knows a data directory.
+//! Records two facts by which [`controllers::identity`] recognizes a data directory. The *origin* is the state with which the cluster began: empty, or restored from a certain snapshot. The *directory ID* is a number that peers remember, so that they notice an emptied or replaced disk.
 
 use controllers::Signing;
-use controllers::calls::members::{Description, PROBE_TIMEOUT, ask};
+use controllers::calls::members::{Description, PROBE_TIMEOUT, query};
 use controllers::identity::{DirectoryIds, open_directory_ids};
 use datadir::MemberState;
 use futures_util::future::join_all;
@@ -9,17 +9,17 @@ use futures_util::future::join_all;
 use super::first_start::FirstStart;
 use crate::calls::members;
 use crate::config::Config;
-use crate::duty_host::PeerClient;
+use crate::controller_host::PeerClient;
 
-/// Records the first state at a member's first start. A member that joins takes that of its cluster.
+/// Records the origin at a member's first start. A member that joins copies the origin from the other members.
 pub(super) fn record(config: &Config, start: &FirstStart) -> Result<(), datadir::Error> {
     let peers = PeerClient::of(config);
     let urls = start.remotes.iter().flat_map(|other| &other.peer_urls);
-    let questions = join_all(urls.map(|url| ask(&peers, url, Signing::Unsigned, PROBE_TIMEOUT)));
-    let answers = members::wait(questions).unwrap_or_default();
-    // A member from before the restore does not know this one.
-    let lists_it = |response: &Description| response.known.members.iter().any(|other| other.id == start.id);
-    let current = answers.into_iter().flatten().filter(lists_it);
+    let requests = join_all(urls.map(|url| query(&peers, url, Signing::Unsigned, PROBE_TIMEOUT)));
+    let responses = members::wait(requests).unwrap_or_default();
+    // A process that is left over from before a restore has the wrong origin. It is recognized by not listing this member.
+    let lists_this_member = |response: &Description| response.cluster_info.members.iter().any(|other| other.id == start.id);
+    let current = responses.into_iter().flatten().filter(lists_this_member);
     let origin =
         current.map(|response| response.origin).find(|origin| origin.state.is_some()).unwrap_or_default();
     config.dir().update(|state| {
@@ -28,7 +28,7 @@ pub(super) fn record(config: &Config, start: &FirstStart) -> Result<(), datadir:
     })
 }
 
-/// Finds or creates the ID of a directory with this state. `is_new` is true if no leader has written to the member's log.
+/// Reads or creates the directory IDs for a data directory in this `state`. `is_new` is true if no leader has written to the member's log.
 pub(super) fn directory_ids(config: &Config, state: &MemberState, is_new: bool) -> DirectoryIds {
     let is_forced = config.duties.force_new_cluster && !is_new;
     let restored = state.identity.log_id.filter(|_| !is_forced);
@@ -54,7 +54,7 @@ mod tests {
         let config = || Config { no_fsync: true, ..Config::new(directory.path().into()) };
         fs::create_dir(directory.path().join("member")).unwrap();
         let before = ids(&config(), true);
-        let duties = controllers::DutySettings { force_new_cluster: true, ..Default::default() };
+        let duties = controllers::ControllerSettings { force_new_cluster: true, ..Default::default() };
         let forced = ids(&Config { duties, ..config() }, false);
         assert_ne!(forced.own, before.own);
         assert_eq!(ids(&config(), false), forced);

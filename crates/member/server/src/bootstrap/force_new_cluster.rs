@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use apply::recovery::Verdict;
+use apply::recovery::RecoveryDecision;
 use backend::Backend;
-use controllers::DutySettings;
+use controllers::ControllerSettings;
 use controllers::recovery::Members;
 use controllers::recovery::forced;
 use controllers::recovery::survivors::{Tail, Untaken};
@@ -18,14 +18,13 @@ use crate::repair::check_forced_start;
 use crate::survivors::backups::Reader;
 use crate::survivors::{self, Search};
 
-/// How an operator meets the conditions of [`is_look_at_copy`].
-const LOOK_AT_COPY: &str = "To only read this data with its history, start a copy of it with \
+/// Advice on how to meet the conditions of [`is_inspecting_copy`].
+const INSPECTION_ADVICE: &str = "To only read this data with its history, start a copy of it with \
     --listen-peer-urls=http://127.0.0.1:12380, and without --initial-advertise-peer-urls";
 
-/// Whether this process only looks at a copy of the data: it advertises no peer URL, and was told to listen at none of the member's
-/// ports. The copy must show what it has, with its history. If it ever runs as the member, its revision is raised then.
-fn is_look_at_copy(config: &Config, members: &Members) -> bool {
-    let default = DutySettings::default().peer_urls;
+/// Whether this process only serves a copy of the data for inspection: it advertises no peer URL, and listens on none of the member's peer ports. Such a copy must show its data as they are, with their history, so its revision is not raised. That happens only if the copy later runs as the member.
+fn is_inspecting_copy(config: &Config, members: &Members) -> bool {
+    let default = ControllerSettings::default().peer_urls;
     let is_usual =
         |port: &u16| members.own.iter().chain(&default).any(|url| url.ends_with(&format!(":{port}")));
     config.duties.peer_urls == default
@@ -33,7 +32,7 @@ fn is_look_at_copy(config: &Config, members: &Members) -> bool {
         && !config.peer_ports.iter().any(is_usual)
 }
 
-/// Forces a new cluster if the flag is set, and raises the revision if that is due. Responds on the peer `ports` meanwhile.
+/// Forces a new cluster if the flag is set, and responds on the peer `ports` meanwhile. Then raises the revision if a forced start requires that, so that clients never see a revision twice.
 pub(crate) fn run(config: &Config, ports: &[Listener]) -> Result<(), StartError> {
     super::with_stored(config, |backend, stored| {
         if config.duties.force_new_cluster {
@@ -41,7 +40,7 @@ pub(crate) fn run(config: &Config, ports: &[Listener]) -> Result<(), StartError>
                 crate::start::responding(ports, force(config, backend, stored, !ports.is_empty()))
             })?;
         }
-        if !is_look_at_copy(config, &Members::of(stored)) {
+        if !is_inspecting_copy(config, &Members::of(stored)) {
             forced::raise_revision(&config.dir(), (backend, stored))
                 .map_err(|error| startup_error(config, error))?;
         }
@@ -49,7 +48,7 @@ pub(crate) fn run(config: &Config, ports: &[Listener]) -> Result<(), StartError>
     })
 }
 
-/// `is_responding` is true if this process responds at its own peer URLs meanwhile.
+/// Searches backups, members and replicas for newer writes, and then makes this member the only one. `is_responding` is true if this process responds at its own peer URLs meanwhile.
 async fn force(
     config: &Config,
     backend: &Backend,
@@ -64,7 +63,7 @@ async fn force(
     let cluster = stored.shared.cluster.get();
     let members = Members::of(stored);
     check_forced_start(config, cluster.members.is_empty()).map_err(StartError::Cluster)?;
-    let found = if is_look_at_copy(config, &members) {
+    let found = if is_inspecting_copy(config, &members) {
         tracing::warn!(
             "this process advertises no peer URL and listens at another peer port than the member, so it \
              serves a copy as it is, without the newer writes of backups, members or replicas"
@@ -77,7 +76,7 @@ async fn force(
         let timelines = backups.for_start(facts.needs_backups() && !config.ignore_unreadable_backups).await;
         let standbys = state.peers.standbys.unwrap_or_default().reported.into_keys().collect();
         let mut member_urls = BTreeSet::from_iter(members.others.into_values().flatten());
-        // If this is a copy, the original may run at the member's own address, and may have written the backups.
+        // If this directory is a copy, the real member may still run at its own address, and may have written the backups.
         if !member_urls.is_empty() || !timelines.is_empty() {
             member_urls.extend(members.own);
         }
@@ -91,22 +90,22 @@ async fn force(
     let compared = forced.await.map_err(failed)?;
     survivors::report(&found, &compared, stored.shared.store.current_revision());
     if let Some((at, Untaken::HasLeader)) = compared.ahead {
-        return Err(refused(beside_leader(found[at].name())));
+        return Err(refused(leader_exists_error(found[at].name())));
     }
     match survivors::loss(&found, &compared, "--force-new-cluster-drop-writes") {
-        Some(loss) if compared.verdict == Verdict::WouldDropWrites => {
-            Err(refused(format!("{loss}. {LOOK_AT_COPY}")))
+        Some(loss) if compared.verdict == RecoveryDecision::WouldDropWrites => {
+            Err(refused(format!("{loss}. {INSPECTION_ADVICE}")))
         }
         _ => Ok(()),
     }
 }
 
-/// Explains why no cluster is forced beside the running member `name`, and names the ways on.
-fn beside_leader(name: &str) -> String {
+/// The error for a forced start while the member `name` runs and has a leader. It lists the operator's options.
+fn leader_exists_error(name: &str) -> String {
     format!(
         "{name} is running, and its cluster has a leader, so there is no lost quorum to recover from. Nothing \
          was changed. To run this member in that cluster, remove --force-new-cluster. To make this data a \
-         separate cluster, add --force-new-cluster-drop-writes. {LOOK_AT_COPY}"
+         separate cluster, add --force-new-cluster-drop-writes. {INSPECTION_ADVICE}"
     )
 }
 
@@ -115,11 +114,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_start_by_hand_with_the_default_port_is_no_look_at_a_copy() {
+    fn a_start_on_the_default_port_is_not_an_inspection() {
         let own = vec!["http://10.0.0.1:2381".to_owned()];
         let members = Members { own, others: Default::default(), is_in_every_quorum: false };
         let is_look = |port| {
-            is_look_at_copy(&Config { peer_ports: vec![port], ..Config::new("data".into()) }, &members)
+            is_inspecting_copy(&Config { peer_ports: vec![port], ..Config::new("data".into()) }, &members)
         };
         assert_eq!([2380, 2381, 12380].map(is_look), [false, false, true]);
     }

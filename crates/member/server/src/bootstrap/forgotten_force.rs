@@ -1,10 +1,8 @@
-//! A `--force-new-cluster` that is left over from a recovery.
+//! Detects a `--force-new-cluster` that is left over from an earlier recovery.
 //!
-//! To force again would remove the members that have joined since, with the writes that only they have. So a directory whose last
-//! start had the flag too, at the same addresses, ignores the flag until the operator deletes the record of that start.
+//! Forcing a new cluster again would remove the members that have joined since, and lose the writes that only they have. So if the last start also had the flag, at the same addresses, the member ignores the flag until the operator deletes the record of that start.
 //!
-//! Cluster managers force one of two voters again and again. Such a voter has every acknowledged write, so it only gives the
-//! other one five seconds to respond. It forces at once if the other one has never started.
+//! The exception is a cluster of two voters, in which cluster managers force the surviving voter after every failure. Each of two voters has every acknowledged write. So the member waits five seconds for the other voter, and forces a new cluster if there is no response. If the other voter has never started, the member does not wait.
 
 use std::time::Duration;
 
@@ -20,7 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{StartError, or_warn};
 use crate::config::Config;
-use crate::duty_host::PeerClient;
+use crate::controller_host::PeerClient;
 
 /// How long one of two voters waits for the other one.
 const WAIT: Duration = Duration::from_secs(5);
@@ -31,7 +29,7 @@ fn addresses(config: &Config) -> Addresses {
     Addresses { urls: config.duties.peer_urls.clone(), ports: config.peer_ports.clone() }
 }
 
-/// Records whether this start has the flag. A recovery on a full disk must not fail here.
+/// Records whether this start has the flag. An error is only logged, so that a recovery works on a full disk.
 pub(super) fn record(config: &Config) {
     let forced_at = config.duties.has_force_flag().then(|| addresses(config));
     or_warn(config.dir().update(|state| state.operations.forced_at = forced_at).map(Some));
@@ -78,11 +76,11 @@ pub(crate) async fn check(
         hint,
         "waiting for the members that were added since --force-new-cluster was first used"
     );
-    // Machines that share their settings may all be waiting here.
+    // Machines that share their settings may all be waiting here, so this one responds to their requests meanwhile.
     let waiting = Bytes::from(format!(r#"{{"awaits-members-of":"{cluster_id:x}"}}"#));
     for port in ports {
         let waiting = waiting.clone();
-        tokio::spawn(peer::answer_all(port, move || waiting.clone()));
+        tokio::spawn(peer::respond_to_all(port, move || waiting.clone()));
     }
     let peers = PeerClient::of(config);
     let requests = others.iter().map(|url| Box::pin(await_response(&peers, url, cluster_id, &waiting)));
@@ -108,16 +106,16 @@ fn ignore_flag(config: &mut Config) {
     config.duties.is_force_ignored = true;
 }
 
-/// Whether the directory runs at other addresses than `forced`, unless the cluster knows it there as `own`.
+/// Whether the data directory is a copy: it runs at other addresses than at the last forced start (`forced`). A member that has moved to the peer URLs that the cluster has stored for it (`own`) is not a copy.
 fn is_copy(config: &Config, forced: &Addresses, own: &[String]) -> bool {
     if *forced == Addresses::default() {
         return false;
     }
     let Addresses { urls, ports } = addresses(config);
     // With --join, a machine that boots before its network cannot detect its address.
-    let is_unknown = !config.duties.join.is_empty() && urls == controllers::DutySettings::default().peer_urls;
+    let is_unknown = !config.duties.join.is_empty() && urls == controllers::ControllerSettings::default().peer_urls;
     if urls == forced.urls || is_unknown {
-        // A member may begin to listen at a further address.
+        // A member may have gained a further port, so only a process with none of the former ports is a copy.
         !ports.is_empty() && !ports.iter().any(|port| forced.ports.contains(port))
     } else {
         !urls.iter().any(|url| own.contains(url))

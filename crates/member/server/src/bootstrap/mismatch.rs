@@ -1,7 +1,6 @@
 //! Explains why a process cannot run with its data directory.
 //!
-//! A lost WAL or database is damage like any other: the member has made promises that it cannot keep, so it is repaired or
-//! replaced, and never starts under its ID with what is left.
+//! A lost WAL or database counts as damage. The member has given votes and acknowledgments that it no longer has on disk. So it is repaired or replaced, and never starts under its ID with the remaining files.
 
 use controllers::start::Mismatch;
 use datadir::{Action, DataDir, Denied, Kind};
@@ -60,7 +59,7 @@ pub(crate) fn explain(config: &Config, mismatch: Mismatch, is_member: bool) -> S
             config.data_dir.display(),
             config.dir().unfinished_restore().unwrap_or_default().display()
         )),
-        // A repair must not move the WAL of another member that runs.
+        // The WAL belongs to another running member. This must not count as damage, or a repair would move that WAL away.
         Mismatch::LostDatabase if is_locked() => StartError::Wal(WalError::Locked(wal_dir)),
         Mismatch::LostDatabase => {
             let what = format!(
@@ -94,7 +93,7 @@ pub(crate) fn check_is_directory(dir: &DataDir) -> Result<(), StartError> {
 /// Refuses a directory with two databases, or whose database was overwritten, and leaves it unchanged.
 pub(crate) fn check_is_ours(dir: &DataDir) -> Result<(), StartError> {
     let bolt = dir.etcd_database();
-    if dir.has_second_name() && migrate::is_etcds(dir) {
+    if dir.has_db_hard_link() && migrate::is_etcds(dir) {
         let what = format!(
             "a snapshot was copied to {0}, which is a second name of this member's database, and has overwritten \
              that database. To use the snapshot, run `cairn snapshot restore {1} --data-dir NEW`, and start on \

@@ -1,20 +1,20 @@
-//! Reads the backups before a member founds a cluster.
+//! Checks `--backup-url` before a member creates a cluster. If backups of a cluster with the same initial members exist, the disks were probably lost, and an empty start would hide that.
 
 use std::pin::Pin;
 use std::time::Duration;
 
 use backup::{Member, on_thread};
-use controllers::joining::judge_backups;
+use controllers::joining::check_backups;
 use controllers::membership::ids::cluster_id;
-use controllers::start::Answer;
+use controllers::start::StepResult;
 use tokio::time::timeout;
 
 use super::StartError;
-use super::first_start::founders;
+use super::first_start::initial_members;
 use crate::config::Config;
-use crate::duty_host::PeerClient;
+use crate::controller_host::PeerClient;
 
-/// While a read lasts, the other founders are asked at this interval whether they run the cluster already.
+/// How long one check waits for the backups. Between two checks, the other initial members are queried, since they may already run the cluster.
 const INTERVAL: Duration = Duration::from_secs(5);
 
 type Read = Pin<Box<dyn Future<Output = Result<Option<String>, backup::Error>> + Send>>;
@@ -27,34 +27,34 @@ pub(crate) struct OwnBackups {
 }
 
 impl OwnBackups {
-    /// Whether the founders in `config` have backups that no running member continues.
-    pub(crate) async fn check(&mut self, config: &Config) -> Result<Answer, StartError> {
-        let founders =
-            founders(&config.duties.initial_cluster, &config.cluster_token).map_err(StartError::Cluster)?;
-        let cluster = cluster_id(&Vec::from_iter(founders.keys().copied()));
-        let mut read = self.read(config, cluster, founders.values().map(Member::from).collect()).await;
+    /// Checks whether the cluster of the initial members in `config` has backups that no running member continues.
+    pub(crate) async fn check(&mut self, config: &Config) -> Result<StepResult, StartError> {
+        let initial_members =
+            initial_members(&config.duties.initial_cluster, &config.cluster_token).map_err(StartError::Cluster)?;
+        let cluster = cluster_id(&Vec::from_iter(initial_members.keys().copied()));
+        let mut read = self.read(config, cluster, initial_members.values().map(Member::from).collect()).await;
         if let Err(error) = &read
             && config.ignore_unreadable_backups
         {
             tracing::warn!(error, "cannot check --backup-url for earlier backups of this cluster");
             read = Ok(None);
         }
-        let others = founders.values().filter(|founder| founder.name != config.duties.name);
-        let urls = Vec::from_iter(others.flat_map(|founder| founder.peer_urls.clone()));
+        let others = initial_members.values().filter(|initial| initial.name != config.duties.name);
+        let urls = Vec::from_iter(others.flat_map(|initial| initial.peer_urls.clone()));
         let network = PeerClient::of(config);
-        Ok(judge_backups(read, cluster, &urls, &network).await)
+        Ok(check_backups(read, cluster, &urls, &network).await)
     }
 
     async fn read(
         &mut self,
         config: &Config,
         cluster: u64,
-        founders: Vec<Member>,
+        initial_members: Vec<Member>,
     ) -> Result<Option<String>, String> {
         let store = config.backup.as_ref().expect("only a member with backups takes this step").store();
         let mut read = match self.read.take() {
             Some((of, unfinished)) if of == cluster => unfinished,
-            _ => Box::pin(on_thread(async move || backup::own_backups(&store, cluster, &founders).await)),
+            _ => Box::pin(on_thread(async move || backup::own_backups(&store, cluster, &initial_members).await)),
         };
         match timeout(INTERVAL, &mut read).await {
             Ok(result) => result.map_err(|error| error.to_string()),

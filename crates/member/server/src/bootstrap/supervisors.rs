@@ -1,7 +1,6 @@
-//! Programs that start etcd and also parse its database, which a conversion removes.
+//! Recognizes the data directories of RKE2 and Gardener. These *supervisors* start etcd and also parse its database file, which a conversion removes.
 //!
-//! They fail only at their next start, long after the switch seemed to work. They run outside of the member's container, so the
-//! path of the data directory is the only sign of them.
+//! A supervisor fails only at its next start, long after the switch to Cairn seemed to work. It runs outside the member's container, so the path of the data directory is the only sign of it.
 
 use std::path::Path;
 
@@ -9,7 +8,7 @@ use datadir::{DataDir, Fact, Replacement};
 
 use super::StartError;
 
-/// The end of each one's data directory, what it does, and when a converted member needs an export.
+/// For each supervisor: the suffix of its data directory, its name with what goes wrong, and the time at which the operator must export the data to etcd's format.
 const SUPERVISORS: [(&str, &str, &str); 2] = [
     (
         "server/db/etcd",
@@ -28,26 +27,26 @@ fn find(data_dir: &Path) -> Option<(&'static str, &'static str, &'static str)> {
     SUPERVISORS.into_iter().find(|(end, ..)| data_dir.ends_with(end) || resolved.ends_with(end))
 }
 
-/// The warning for a data directory of such a program, for every start.
+/// The warning that is logged at every start if `data_dir` belongs to a supervisor.
 pub fn supervisor_warning(data_dir: &Path) -> Option<String> {
-    let (_, who, when) = find(data_dir)?;
+    let (_, supervisor, when) = find(data_dir)?;
     Some(format!(
-        "this looks like the data directory of {who}. {when}, stop this member and run `cairn migrate export --in-place`"
+        "this looks like the data directory of {supervisor}. {when}, stop this member and run `cairn migrate export --in-place`"
     ))
 }
 
-/// Refuses to convert the directory of such a program, unless the operator has allowed it, or has exported it.
+/// Refuses to convert a supervisor's data directory, unless the operator has allowed that with a marker file, or has exported the directory before.
 pub(super) fn check_consent(dir: &DataDir) -> Result<(), StartError> {
-    let Some((_, who, _)) = find(dir.root()) else { return Ok(()) };
-    // The exports of earlier releases have no marker.
-    if dir.state()?.deployment.allows_takeover || dir.kept(&Replacement::ToEtcd).member.exists() {
+    let Some((_, supervisor, _)) = find(dir.root()) else { return Ok(()) };
+    // An export by an earlier release has left no marker, so the files that the export kept count as consent too.
+    if dir.state()?.deployment.allows_conversion || dir.kept(&Replacement::ToEtcd).member.exists() {
         return Ok(());
     }
     let why = format!(
-        "this looks like the data directory of {who}, so Cairn does not convert it. Nothing has been changed, \
+        "this looks like the data directory of {supervisor}, so Cairn does not convert it. Nothing has been changed, \
          and etcd can start on it. To convert it anyway, read 'RKE2 and Gardener' in docs/migrate-from-etcd.md, \
          run `touch {}`, and start again",
-        tty::shell::path(&dir.path_of(Fact::AllowsTakeover))
+        tty::shell::path(&dir.path_of(Fact::AllowsConversion))
     );
     Err(StartError::NotOurs(dir.root().to_owned(), why))
 }

@@ -15,7 +15,7 @@ pub(crate) fn equal(some: &[String], others: &[String]) -> bool {
         || sorted(some, resolved) == sorted(others, resolved)
 }
 
-/// A URL with its host name resolved. `localhost` is not, nor are names without an address.
+/// Replaces the host name in a URL by its address. `localhost`, and a name that cannot be resolved, stay as they are.
 fn resolved(url: &str) -> String {
     let Some((scheme, place)) = url.split_once("://") else { return url.to_owned() };
     let (host, path) = place.split_once('/').map_or((place, ""), |(host, path)| (host, path));

@@ -1,5 +1,4 @@
-//! The authors of revisions ([`crate::authors`]) and the clients that renew leases, which only the member or replica that served them
-//! knows. etcd does not have this call.
+//! The peer request for the authors of revisions ([`crate::authors`]), and for the clients that renew leases. Only the member or replica that served a client knows who it was. etcd does not have this request.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +20,7 @@ const AUTHORS: &str = api::access::Route::Authors.path();
 /// The most revisions or leases in a request.
 const MAX_REVISIONS: usize = 10_000;
 
-/// Asks for the authors of revisions, or for the clients that renew leases. It never has both.
+/// A query for the authors of revisions, or for the clients that renew leases. Only one of the two lists is used.
 #[derive(Serialize, Deserialize)]
 pub struct AuthorQuery {
     cluster: u64,
@@ -30,24 +29,24 @@ pub struct AuthorQuery {
 }
 
 impl AuthorQuery {
-    /// Asks who wrote these revisions.
+    /// A query for the clients that wrote these revisions.
     pub fn writers(member: &Member, revisions: Vec<i64>) -> Self {
         Self { cluster: member.cluster_id(), revisions, leases: Vec::new() }
     }
 
-    /// Asks who renews these leases.
+    /// A query for the clients that renew these leases.
     pub fn renewers(member: &Member, leases: Vec<i64>) -> Self {
         Self { cluster: member.cluster_id(), revisions: Vec::new(), leases }
     }
 
-    /// The clients that this process knows, by revision or lease.
-    pub fn known_to(&self, member: &Member) -> BTreeMap<i64, Author> {
+    /// Runs the query on this process. The result maps revisions or lease IDs to clients.
+    pub fn run_locally(&self, member: &Member) -> BTreeMap<i64, Author> {
         let mut found = member.authors.of(&self.revisions);
         found.extend(member.service().renewers.of(&self.leases));
         found
     }
 
-    /// The query for the clients that `found` lacks. None if it lacks none.
+    /// The query for the revisions or leases that are missing from `found`, or None if `found` is complete.
     pub fn without(&self, found: &BTreeMap<i64, Author>) -> Option<Self> {
         let rest = |all: &[i64]| Vec::from_iter(all.iter().copied().filter(|one| !found.contains_key(one)));
         let query =
@@ -55,11 +54,11 @@ impl AuthorQuery {
         (query.size() > 0).then_some(query)
     }
 
-    /// The clients that another process knows. `token` is that of the client that asks.
+    /// Runs the query on another process. `token` belongs to the client on whose behalf the query is sent.
     ///
     /// # Errors
-    /// The process cannot be asked, or does not respond within `limit`.
-    pub async fn ask(
+    /// The process has no usable URL, or does not respond within `limit`.
+    pub async fn query_remote(
         &self,
         member: &Member,
         process: &Process,
@@ -81,16 +80,16 @@ impl AuthorQuery {
     }
 }
 
-/// Revision or lease, user, address and user agent.
+/// One row of a response: the revision or lease ID, and the client's user, address and user agent.
 type Row = (i64, String, String, String);
 
-pub(super) fn answer(member: &Member, body: &[u8]) -> Response<Bytes> {
+pub(super) fn respond(member: &Member, body: &[u8]) -> Response<Bytes> {
     match serde_json::from_slice::<AuthorQuery>(body) {
         Ok(query) if query.cluster != member.cluster_id() => {
             error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch")
         }
         Ok(query) if query.size() <= MAX_REVISIONS => {
-            let found = query.known_to(member).into_iter();
+            let found = query.run_locally(member).into_iter();
             let rows: Vec<Row> = found.map(|(at, by)| (at, by.user, by.address, by.user_agent)).collect();
             reply(StatusCode::OK, JSON, serde_json::to_vec(&rows).expect("texts and numbers make JSON"))
         }

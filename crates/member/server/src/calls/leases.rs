@@ -1,4 +1,4 @@
-//! The renewal of leases and their remaining time, which only the leader's clock knows.
+//! The peer requests that renew leases and read their remaining time. Only the leader measures the time of leases, so followers forward these requests to it. This module has both sides.
 
 use std::time::Duration;
 
@@ -23,41 +23,41 @@ use super::PROTOBUF;
 use crate::member::Member;
 
 const LEASES: &str = api::access::Route::Leases.path();
-/// Several at once. Only Cairn's members know this path.
+/// The path that renews several leases in one request. etcd does not have it.
 const LEASES_BATCH: &str = api::access::Route::LeasesBatch.path();
-/// The remaining time.
+/// The path that returns the remaining time of a lease.
 const LEASES_INTERNAL: &str = api::access::Route::LeasesInternal.path();
 
-/// The query with the term that the sender confirms by itself. etcd ignores it.
+/// The query parameter with the term in which the sender confirms the leadership by itself, which saves the leader a read round. etcd ignores the parameter.
 const CONFIRMS: &str = "confirms=";
 
 /// The longest request, in bytes (etcd's number).
 const MAX_REQUEST: usize = 64 * 1024;
 
-/// The bytes of the longest id in a request: its length, its tag, and a negative number.
+/// The most bytes that one lease ID occupies in a batch: a length, a tag, and the varint of a negative number.
 const LONGEST_ID: usize = 1 + 1 + 10;
 const _: () = assert!(MAX_FORWARDED * LONGEST_ID <= MAX_REQUEST);
 
-/// The requests to a leader that renews one lease at a time.
+/// The most concurrent requests to a leader that lacks [`LEASES_BATCH`].
 const SINGLES_AT_ONCE: usize = 64;
 
-// ---------------------------------------------------------------- the answers
+// ---------------------------------------------------------------- the leader's side
 
-/// Answers a request for leases, if this member leads.
-pub(super) async fn answer(member: &Member, uri: &Uri, request: &Bytes) -> Response<Bytes> {
+/// Responds to a lease request. A member that does not lead responds with etcd's error.
+pub(super) async fn respond(member: &Member, uri: &Uri, request: &Bytes) -> Response<Bytes> {
     let path = uri.path();
     let confirms = uri.query().and_then(|query| query.strip_prefix(CONFIRMS)?.parse().ok());
     if request.len() > MAX_REQUEST {
         return error(StatusCode::PAYLOAD_TOO_LARGE, "request body too large");
     }
-    let answer = async {
+    let response = async {
         match path {
             LEASES => renew(member, request.clone(), confirms).await,
             LEASES_BATCH => renew_all(member, request.clone(), confirms).await,
             _ => time_to_live(member, request.clone()).await,
         }
     };
-    match timeout(member.config().request_timeout(), answer).await.unwrap_or(Err(Error::Timeout.into())) {
+    match timeout(member.config().request_timeout(), response).await.unwrap_or(Err(Error::Timeout.into())) {
         Ok(Some(message)) => reply(StatusCode::OK, PROTOBUF, message),
         Ok(None) => error(StatusCode::BAD_REQUEST, "error unmarshalling request"),
         Err(LeaseError::NotFound) => error(StatusCode::NOT_FOUND, "lease not found"),
@@ -77,7 +77,7 @@ pub(super) async fn answer(member: &Member, uri: &Uri, request: &Bytes) -> Respo
     }
 }
 
-/// The message of an answer; none if the request is malformed.
+/// The encoded response, or `Ok(None)` if the request is malformed.
 type Reply = Result<Option<Vec<u8>>, LeaseError>;
 
 async fn renew(member: &Member, request: Bytes, confirms: Option<u64>) -> Reply {
@@ -86,7 +86,7 @@ async fn renew(member: &Member, request: Bytes, confirms: Option<u64>) -> Reply 
     Ok(Some(LeaseKeepAliveResponse { header: None, id, ttl }.encode_to_vec()))
 }
 
-/// Each lease has its answer, also where there is no such lease.
+/// Renews a batch of leases. The response has one message for each ID, even if that lease does not exist.
 async fn renew_all(member: &Member, request: Bytes, confirms: Option<u64>) -> Reply {
     let Some(ids) = read_ids(request) else { return Ok(None) };
     Ok(Some(write_renewals(&ids, &renew_as_leader(member, &ids, confirms).await?)))
@@ -102,43 +102,43 @@ async fn time_to_live(member: &Member, request: Bytes) -> Reply {
     Ok(Some(LeaseInternalResponse { lease_time_to_live_response: Some(response) }.encode_to_vec()))
 }
 
-// ---------------------------------------------------------------- the requests
+// ---------------------------------------------------------------- the follower's side
 
 /// The result of a request to one URL of the leader; `Ok(None)` if it may be repeated.
-type Asked<T> = Result<Option<T>, LeaseError>;
+type Attempt<T> = Result<Option<T>, LeaseError>;
 
-/// Asks a leader for the remaining time of a lease.
-pub(crate) async fn ask_time_to_live(
+/// Requests the remaining time of a lease from the leader.
+pub(crate) async fn request_time_to_live(
     credentials: Credentials<'_>,
     (leader, url): (u64, &str),
     request: LeaseTimeToLiveRequest,
     limit: Duration,
-) -> Asked<LeaseTimeToLiveResponse> {
+) -> Attempt<LeaseTimeToLiveResponse> {
     let body = LeaseInternalRequest { lease_time_to_live_request: Some(request) }.encode_to_vec();
-    let answer = client::send(
+    let response = client::send(
         credentials,
         url,
         addressed(leader, client::post(LEASES_INTERNAL, PROTOBUF, body)),
         limit,
     )
     .await;
-    Ok(good_body(answer)?.and_then(|body| read_time(body, request.id)))
+    Ok(success_body(response)?.and_then(|body| read_time(body, request.id)))
 }
 
-/// The answer about this lease; none if the body is another one, as from a server that is no member.
+/// Decodes the response for lease `id`. Returns None for any other body, such as that of an unrelated server at the leader's URL.
 fn read_time(body: Bytes, id: i64) -> Option<LeaseTimeToLiveResponse> {
     let response = LeaseInternalResponse::decode(body).ok()?.lease_time_to_live_response;
     response.filter(|response| response.id == id)
 }
 
-/// Asks a leader to renew leases, [`MAX_FORWARDED`] at most.
-pub(crate) async fn ask_to_renew(
+/// Forwards the renewals of at most [`MAX_FORWARDED`] leases to the leader.
+pub(crate) async fn request_renewals(
     credentials: Credentials<'_>,
     (leader, url): (u64, &str),
     ids: &[i64],
     confirms: Option<u64>,
     limit: Duration,
-) -> Asked<Vec<Renewed>> {
+) -> Attempt<Vec<Renewed>> {
     assert!(
         ids.len() <= MAX_FORWARDED,
         "{} leases in one request, but the limit is {MAX_FORWARDED}",
@@ -146,17 +146,17 @@ pub(crate) async fn ask_to_renew(
     );
     let query = confirms.map(|term| format!("?{CONFIRMS}{term}")).unwrap_or_default();
     if let [id] = ids {
-        return Ok(ask_to_renew_one(credentials, (leader, url), *id, &query, limit)
+        return Ok(request_renewal(credentials, (leader, url), *id, &query, limit)
             .await?
             .map(|renewed| vec![renewed]));
     }
     let request =
         addressed(leader, client::post(&format!("{LEASES_BATCH}{query}"), PROTOBUF, write_ids(ids)));
-    let answer = client::send(credentials, url, request, limit).await;
-    if answer.as_ref().is_ok_and(|answer| answer.status() == StatusCode::NOT_FOUND) {
-        // An etcd member, or a Cairn before this path.
+    let response = client::send(credentials, url, request, limit).await;
+    if response.as_ref().is_ok_and(|response| response.status() == StatusCode::NOT_FOUND) {
+        // The leader lacks the batch path, because it runs etcd or an old release of Cairn.
         let singles = stream::iter(ids.to_vec())
-            .map(|id| ask_to_renew_one(credentials, (leader, url), id, &query, limit));
+            .map(|id| request_renewal(credentials, (leader, url), id, &query, limit));
         let mut singles = singles.buffered(SINGLES_AT_ONCE);
         let mut renewed = Vec::with_capacity(ids.len());
         while let Some(one) = singles.next().await {
@@ -165,20 +165,20 @@ pub(crate) async fn ask_to_renew(
         }
         return Ok(Some(renewed));
     }
-    let Some(body) = good_body(answer)? else { return Ok(None) };
+    let Some(body) = success_body(response)? else { return Ok(None) };
     Ok(read_renewals(body).filter(|renewed| renewed.len() == ids.len()))
 }
 
-async fn ask_to_renew_one(
+async fn request_renewal(
     credentials: Credentials<'_>,
     (leader, url): (u64, &str),
     id: i64,
     query: &str,
     limit: Duration,
-) -> Asked<Renewed> {
+) -> Attempt<Renewed> {
     let body = LeaseKeepAliveRequest { id }.encode_to_vec();
     let request = addressed(leader, client::post(&format!("{LEASES}{query}"), PROTOBUF, body));
-    let body = match good_body(client::send(credentials, url, request, limit).await) {
+    let body = match success_body(client::send(credentials, url, request, limit).await) {
         Ok(Some(body)) => body,
         Ok(None) => return Ok(None),
         Err(LeaseError::NotFound) => return Ok(Some(Renewed::NotFound)),
@@ -188,16 +188,16 @@ async fn ask_to_renew_one(
     Ok(response.filter(|response| response.id == id).map(|response| Renewed::from_ttl(response.ttl)))
 }
 
-/// The body of a successful answer; none if the request may be repeated.
-fn good_body(answer: Result<Response<Bytes>, ClientError>) -> Asked<Bytes> {
-    match answer {
-        Ok(answer) if answer.status() == StatusCode::OK => Ok(Some(answer.into_body())),
-        Ok(answer) if answer.status() == StatusCode::NOT_FOUND => Err(LeaseError::NotFound),
+/// The body of a successful response, or `Ok(None)` if the request should be retried.
+fn success_body(response: Result<Response<Bytes>, ClientError>) -> Attempt<Bytes> {
+    match response {
+        Ok(response) if response.status() == StatusCode::OK => Ok(Some(response.into_body())),
+        Ok(response) if response.status() == StatusCode::NOT_FOUND => Err(LeaseError::NotFound),
         Ok(_) | Err(_) => Ok(None),
     }
 }
 
-// ---------------------------------------------------------------- many leases at once
+// ---------------------------------------------------------------- the encoding of batches
 
 fn write_ids(ids: &[i64]) -> Vec<u8> {
     ids.iter().flat_map(|&id| LeaseKeepAliveRequest { id }.encode_length_delimited_to_vec()).collect()
@@ -209,10 +209,10 @@ fn read_ids(body: Bytes) -> Option<Vec<i64>> {
 
 fn write_renewals(ids: &[i64], renewed: &[Renewed]) -> Vec<u8> {
     assert_eq!(ids.len(), renewed.len(), "each lease has its answer");
-    let answer = |(&id, renewed): (&i64, &Renewed)| {
+    let response = |(&id, renewed): (&i64, &Renewed)| {
         LeaseKeepAliveResponse { header: None, id, ttl: renewed.ttl() }.encode_length_delimited_to_vec()
     };
-    ids.iter().zip(renewed).flat_map(answer).collect()
+    ids.iter().zip(renewed).flat_map(response).collect()
 }
 
 fn read_renewals(body: Bytes) -> Option<Vec<Renewed>> {
@@ -220,7 +220,7 @@ fn read_renewals(body: Bytes) -> Option<Vec<Renewed>> {
     Some(responses.into_iter().map(|response| Renewed::from_ttl(response.ttl)).collect())
 }
 
-/// Reads messages, each after its length; none if one is malformed.
+/// Decodes a sequence of length-delimited messages. Returns None if one is malformed.
 fn read_all<M: Message + Default>(mut body: Bytes) -> Option<Vec<M>> {
     let mut all = Vec::new();
     while body.has_remaining() {
@@ -237,24 +237,24 @@ mod tests {
 
     #[test]
     fn only_a_missing_lease_ends_the_retries() {
-        let answer = |status: u16, body: &'static str| {
+        let response = |status: u16, body: &'static str| {
             Ok(Response::builder().status(status).body(Bytes::from(body)).unwrap())
         };
-        assert_eq!(good_body(answer(200, "x")), Ok(Some(Bytes::from("x"))));
-        assert_eq!(good_body(answer(404, "lease not found\n")), Err(LeaseError::NotFound));
+        assert_eq!(success_body(response(200, "x")), Ok(Some(Bytes::from("x"))));
+        assert_eq!(success_body(response(404, "lease not found\n")), Err(LeaseError::NotFound));
         for status in [400, 408, 500, 503] {
-            assert_eq!(good_body(answer(status, "")), Ok(None), "{status}");
+            assert_eq!(success_body(response(status, "")), Ok(None), "{status}");
         }
-        assert_eq!(good_body(Err(ClientError::TimedOut)), Ok(None));
+        assert_eq!(success_body(Err(ClientError::TimedOut)), Ok(None));
     }
 
     #[test]
-    fn an_answer_that_says_nothing_about_the_lease_is_none() {
-        let answer =
+    fn a_response_about_another_lease_is_ignored() {
+        let response =
             |response| LeaseInternalResponse { lease_time_to_live_response: response }.encode_to_vec();
         let lease = LeaseTimeToLiveResponse { id: 7, ..LeaseTimeToLiveResponse::default() };
-        assert_eq!(read_time(answer(Some(lease.clone())).into(), 7), Some(lease.clone()));
-        for body in [Vec::new(), answer(None), answer(Some(lease)), b"<html>".to_vec()] {
+        assert_eq!(read_time(response(Some(lease.clone())).into(), 7), Some(lease.clone()));
+        for body in [Vec::new(), response(None), response(Some(lease)), b"<html>".to_vec()] {
             assert_eq!(read_time(body.into(), 8), None);
         }
     }

@@ -1,4 +1,4 @@
-//! The Raft log of this process, for a forced start, a promotion or the backups elsewhere. It needs no quorum, and has uncommitted entries too.
+//! The peer request that reads a process's Raft log. Another process sends it during a forced start or a promotion, or to fill a gap in the backups. It needs no quorum, and returns uncommitted entries too.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -24,45 +24,45 @@ const BYTES: usize = 4 << 20;
 /// A request for the log of a process.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct LogRequest {
-    /// The entry after which entries are wanted, if any are.
+    /// The index after which entries are wanted. Without it, the response has no entries.
     #[prost(uint64, optional, tag = "1")]
     pub after: Option<u64>,
 }
 
-/// A process, how far its log reaches, and the requested part.
+/// The response: the identity of a process, the end of its log, and the requested entries.
 #[derive(Clone, PartialEq, Message)]
 pub struct Log {
     /// The ID of the member or replica.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
-    /// The ID of its cluster.
+    /// The ID of the cluster.
     #[prost(fixed64, tag = "2")]
     pub cluster_id: u64,
-    /// The incarnation of its cluster.
+    /// The incarnation of the cluster.
     #[prost(fixed64, tag = "3")]
     pub incarnation: u64,
-    /// Its name.
+    /// The name of the process.
     #[prost(string, tag = "4")]
     pub name: String,
     /// The client URL of a replica; empty for a member.
     #[prost(string, tag = "5")]
     pub replica_url: String,
-    /// The term of its last entry.
+    /// The term of the last entry in the log.
     #[prost(uint64, tag = "6")]
     pub last_term: u64,
-    /// The index of its last entry.
+    /// The index of the last entry in the log.
     #[prost(uint64, tag = "7")]
     pub last_index: u64,
-    /// The last entry that it knows to be committed.
+    /// The index of the last entry that the process knows to be committed.
     #[prost(uint64, tag = "8")]
     pub committed: u64,
-    /// Its revision.
+    /// The current revision of the process.
     #[prost(int64, tag = "9")]
     pub revision: i64,
-    /// The term of the entry in the request, if the log has it.
+    /// The term of the entry at [`LogRequest::after`], if the log has that entry.
     #[prost(uint64, optional, tag = "10")]
     pub term_before: Option<u64>,
-    /// The encoded entries that follow the one in the request.
+    /// The encoded entries that follow [`LogRequest::after`].
     #[prost(bytes = "bytes", repeated, tag = "11")]
     pub entries: Vec<Bytes>,
 }
@@ -100,7 +100,7 @@ impl From<ClientError> for LogError {
     }
 }
 
-pub(super) async fn answer(member: &Arc<Member>, body: &Bytes) -> Response<Bytes> {
+pub(super) async fn respond(member: &Arc<Member>, body: &Bytes) -> Response<Bytes> {
     let Some(LogRequest { after }) = wire::decode(body) else {
         return error(StatusCode::BAD_REQUEST, "the request is malformed");
     };
@@ -140,7 +140,7 @@ fn read(member: &Member, after: Option<u64>) -> Result<Bytes, String> {
     }))
 }
 
-/// Asks the process at `url`, and fails if nothing arrives for `limit`.
+/// Requests the log of the process at `url`. Fails if no data arrive for the time `limit`.
 pub(crate) async fn request(
     network: &impl Transport,
     url: &str,

@@ -1,56 +1,55 @@
-//! The list of members. One that does not run yet asks for it, and blocks the calling thread in limited time.
+//! Requests the member list from other members, for a member that does not run yet. The requests block the calling thread, each up to its timeout.
 
 use std::time::Duration;
 
 use controllers::calls::members::{MEMBERS, decode};
-pub(crate) use controllers::joining::Known;
+pub(crate) use controllers::joining::ClusterInfo;
 use controllers::{Signing, Transport as _};
 use peer::client;
 
-use crate::duty_host::PeerClient;
+use crate::controller_host::PeerClient;
 
-/// Whether members that do not answer are logged.
+/// Whether failed requests are logged.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Failures {
-    /// Not logged: most likely none runs yet.
+    /// Failures are not logged, because most likely no other member runs yet.
     Expected,
-    /// Logged: at least one should run.
+    /// Failures are logged, because at least one other member should be running.
     Logged,
 }
 
-/// Runs a request on a runtime of its own, from any thread.
-pub(crate) fn wait<T: Send>(question: impl Future<Output = T> + Send) -> Option<T> {
+/// Runs a future on a temporary thread and runtime, and blocks until it is done. Returns None if it cannot run, or panics.
+pub(crate) fn wait<T: Send>(request: impl Future<Output = T> + Send) -> Option<T> {
     std::thread::scope(|scope| {
-        let asking = scope.spawn(|| {
+        let requesting = scope.spawn(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-            Some(runtime.block_on(question))
+            Some(runtime.block_on(request))
         });
-        asking.join().ok().flatten()
+        requesting.join().ok().flatten()
     })
 }
 
-/// The members of the cluster that the members at `urls` belong to. One of these may not know the last change yet: the
-/// first answer that `suits` is taken, or else the first answer.
+/// Requests the member list from each of `urls` in turn. A member may not have applied the last membership change yet, so this returns the first list that `suits` accepts, or else the first list received.
 ///
 /// # Errors
-/// None answers, in etcd's words.
-pub(crate) fn ask_any(
+/// No member responds. The message is etcd's.
+pub(crate) fn request_from_any(
     peers: &PeerClient<'_>,
     urls: Vec<String>,
     limit: Duration,
     failures: Failures,
-    suits: impl Fn(&Known) -> bool + Send,
-) -> Result<Known, String> {
+    suits: impl Fn(&ClusterInfo) -> bool + Send,
+) -> Result<ClusterInfo, String> {
     const NONE: &str = "could not retrieve cluster information from the given URLs";
-    let asking = async move {
+    let requesting = async move {
         let mut first = None;
         for url in urls {
             let address = format!("{url}{MEMBERS}");
-            let answer = peers
+            let response = peers
                 .send(&url, client::get(MEMBERS), Signing::Unsigned, limit)
                 .await
                 .map_err(|error| format!("{error:?}"));
-            match answer.and_then(|answer| decode(&answer).map_err(|error| error.to_string())) {
+            match response.and_then(|response| decode(&response).map_err(|error| error.to_string())) {
                 Ok(known) if known.members.is_empty() => {
                     return Err("failed to get raft cluster member(s) from the given URLs".to_owned());
                 }
@@ -64,7 +63,7 @@ pub(crate) fn ask_any(
         }
         first.ok_or_else(|| NONE.to_owned())
     };
-    wait(asking).unwrap_or_else(|| Err(NONE.to_owned()))
+    wait(requesting).unwrap_or_else(|| Err(NONE.to_owned()))
 }
 
 #[cfg(test)]
@@ -78,34 +77,34 @@ mod tests {
 
     use super::*;
 
-    /// A server that returns so many members, once.
-    fn one_that_knows(count: u64) -> String {
+    /// Starts a server that responds to one request with a list of `count` members.
+    fn server_with_members(count: u64) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         std::thread::spawn(move || {
-            let (mut asked, _) = listener.accept().unwrap();
-            let mut question = Vec::new();
-            while !question.ends_with(b"\r\n\r\n") {
+            let (mut stream, _) = listener.accept().unwrap();
+            let mut request = Vec::new();
+            while !request.ends_with(b"\r\n\r\n") {
                 let mut byte = [0];
-                asked.read_exact(&mut byte).unwrap();
-                question.extend(byte);
+                stream.read_exact(&mut byte).unwrap();
+                request.extend(byte);
             }
             let members: Vec<Member> = (1..=count).map(|id| Member { id, ..Member::default() }).collect();
             let body = apply::to_json(&members);
             let head =
                 format!("HTTP/1.1 200 OK\r\nX-Etcd-Cluster-ID: 7\r\nContent-Length: {}\r\n\r\n", body.len());
-            asked.write_all(&[head.as_bytes(), &body].concat()).unwrap();
+            stream.write_all(&[head.as_bytes(), &body].concat()).unwrap();
         });
         url
     }
 
     #[test]
-    fn all_peers_are_asked_since_one_may_have_an_old_member_list() {
+    fn all_peers_are_queried_for_a_current_member_list() {
         let ask = |wanted: usize| {
-            let urls = vec![one_that_knows(3), one_that_knows(4)];
-            let suits = |known: &Known| known.members.len() == wanted;
+            let urls = vec![server_with_members(3), server_with_members(4)];
+            let suits = |known: &ClusterInfo| known.members.len() == wanted;
             let (config, limit) = (crate::Config::default(), Duration::from_secs(10));
-            ask_any(&PeerClient::of(&config), urls, limit, Failures::Logged, suits).unwrap().members.len()
+            request_from_any(&PeerClient::of(&config), urls, limit, Failures::Logged, suits).unwrap().members.len()
         };
         assert_eq!(ask(3), 3);
         assert_eq!(ask(4), 4);

@@ -20,13 +20,13 @@ use crate::replicas::checks::is_local;
 
 const REPORT: &str = api::access::Route::Report.path();
 
-/// The member that a request is meant for. Another one may have taken over its address.
+/// The header with the ID of the member that a request is meant for. Another member may have its address by now.
 const MEMBER_ID: HeaderName = HeaderName::from_static("x-cairn-member-id");
 
-/// The body of Cairn's 404, which tells a release without some kind of report from etcd.
+/// The body of Cairn's 404 for an unknown kind of report. It distinguishes an older release of Cairn from etcd.
 const UNKNOWN_KIND: &str = "unknown kind of report";
 
-/// A replica that runs reports to its source more often than this.
+/// A running replica reports to its source more often than this. After a longer silence it counts as down.
 const LONGEST_SILENCE: Duration = Duration::from_secs(5);
 
 type Reporter = Arc<dyn Fn(&Member, Bytes) -> Option<Vec<u8>> + Send + Sync>;
@@ -38,14 +38,14 @@ pub struct Reports(OnceLock<Reporter>);
 /// Another member or replica of the cluster.
 #[derive(Clone, Debug)]
 pub struct Process {
-    /// Its ID.
+    /// The ID of the member or replica.
     pub id: u64,
-    /// Its name, or its ID in hexadecimal if it has never started.
+    /// The name of the process, or its ID in hexadecimal if it has never started.
     pub name: String,
-    /// Whether it is a replica that has stopped reporting to its source.
+    /// Whether the process is a replica that has stopped reporting to its source.
     pub is_silent: bool,
     is_replica: bool,
-    /// Its peer URLs, or why it cannot be asked.
+    /// The peer URLs of the process, or the reason why it has no usable URL.
     urls: Result<Vec<String>, ReportError>,
 }
 
@@ -60,9 +60,9 @@ pub enum ReportError {
     Unsupported,
     /// The peer is a release of Cairn that lacks this kind of report.
     TooOld,
-    /// The replica's peer URL has not arrived with its report.
+    /// The replica's peer URL is unknown, because the replica or its source runs an older release.
     UrlUnknown,
-    /// The replica's peer URL does not lead to it from another machine.
+    /// The replica's peer URL is a loopback address, which other machines cannot reach.
     Loopback,
     /// The peer could not verify that the user has the role root.
     Forbidden,
@@ -96,15 +96,15 @@ impl fmt::Display for ReportError {
 impl std::error::Error for ReportError {}
 
 impl Reports {
-    /// Registers the function that turns a request into a report, or into None if it does not understand it. The first one stays.
+    /// Registers the function that turns a request into a report. The function returns None for a request that it does not understand. Only the first registration has an effect.
     pub fn register(&self, reporter: impl Fn(&Member, Bytes) -> Option<Vec<u8>> + Send + Sync + 'static) {
         let _ = self.0.set(Arc::new(reporter));
     }
 
-    /// Asks a process for a report, for a client with this token.
+    /// Requests a report from a process, on behalf of the client with this token.
     ///
     /// # Errors
-    /// The error of its last URL, or why it cannot be asked.
+    /// The process has no usable URL, or all its URLs have failed. The error is that of the last URL.
     pub async fn fetch(
         member: &Member,
         process: &Process,
@@ -119,7 +119,7 @@ impl Reports {
 }
 
 impl Process {
-    /// The members other than `member`, by name.
+    /// The members other than `member`, sorted by name.
     pub fn other_members(member: &Member) -> Vec<Process> {
         let cluster = member.cluster();
         let others = cluster.members.values().filter(|listed| listed.id != member.id());
@@ -128,7 +128,7 @@ impl Process {
         found
     }
 
-    /// An entry of the member list.
+    /// The process for an entry of the member list.
     pub fn member(listed: &apply::Member) -> Process {
         let name = if listed.name.is_empty() { format!("{:x}", listed.id) } else { listed.name.clone() };
         Process {
@@ -140,7 +140,7 @@ impl Process {
         }
     }
 
-    /// A replica of the cluster of `member`. Its loopback URLs count only if the whole cluster is on one machine.
+    /// The process for a replica of the cluster of `member`. The replica's loopback URLs are usable only if the whole cluster is on one machine.
     pub fn replica(member: &Member, replica: &Replica) -> Process {
         let cluster = member.cluster();
         let taken = || cluster.members.values().flat_map(|listed| &listed.peer_urls);
@@ -156,7 +156,7 @@ impl Process {
         Process { id: replica.id, name: replica.name.clone(), is_silent, is_replica: true, urls }
     }
 
-    /// Adds a client's token to a request between two members. A replica always has a peer's credential, and its port may lack TLS.
+    /// Adds a client's token to a request, but only between two members. A request to or from a replica needs no token, since a replica always has a peer's credential, and the replica's port may lack TLS.
     pub(super) fn with_token(
         &self,
         member: &Member,
@@ -198,7 +198,7 @@ impl Process {
     }
 }
 
-pub(super) async fn answer(member: &Arc<Member>, request: &Request<Bytes>) -> Response<Bytes> {
+pub(super) async fn respond(member: &Arc<Member>, request: &Request<Bytes>) -> Response<Bytes> {
     if request.method() != Method::POST {
         return not_allowed(&Method::POST);
     }

@@ -1,5 +1,4 @@
-//! The times of revisions ([`crate::moments`]). A process asks the other members, or its sources, for those that it has missed.
-//! etcd does not have this call.
+//! The peer request for samples of the time index ([`crate::revision_times`]). A process that was down or behind does not know when the revisions of that period were written. It fills such a *gap* from the other members, or from its sources. etcd does not have this request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,16 +13,16 @@ use serde::{Deserialize, Serialize};
 
 use super::JSON;
 use crate::member::Member;
-use crate::{moments, spawn};
+use crate::{revision_times, spawn};
 
 const TIMES: &str = api::access::Route::Times.path();
 
-/// How often a process checks whether it has missed times, and how long it waits after a failed request.
+/// How often a process checks its time index for new gaps. `RETRY` is the delay after a failed request.
 const INTERVAL: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_secs(15);
 
-/// The limits of a response. It has at most 5.4 MB.
-const LIMIT: Duration = Duration::from_secs(10);
+/// The timeout of a request. `LONGEST_RESPONSE` leaves room above the largest response, which has 5.4 MB.
+const TIMEOUT: Duration = Duration::from_secs(10);
 const LONGEST_RESPONSE: usize = 8 << 20;
 
 /// The most seconds by which the clocks of both sides may differ.
@@ -33,13 +32,13 @@ const MAX_SKEW: u64 = 3;
 struct Query {
     cluster: u64,
     incarnation: u64,
-    /// The sender's clock.
+    /// The sender's current Unix time, by which the receiver detects clock skew.
     time: i64,
-    /// The sender needs the times of the entries after this one.
+    /// The sender needs the times of the entries after this index.
     after: u64,
 }
 
-pub(super) async fn answer(member: &Arc<Member>, body: &[u8]) -> Response<Bytes> {
+pub(super) async fn respond(member: &Arc<Member>, body: &[u8]) -> Response<Bytes> {
     let Ok(query) = serde_json::from_slice::<Query>(body) else {
         return error(StatusCode::BAD_REQUEST, "the request is malformed");
     };
@@ -50,35 +49,35 @@ pub(super) async fn answer(member: &Arc<Member>, body: &[u8]) -> Response<Bytes>
         return error(StatusCode::PRECONDITION_FAILED, "the clocks of the two members differ too much");
     }
     let member = Arc::clone(member);
-    match spawn::blocking(move || member.moments().share(query.after)).await {
-        Ok(notes) => reply(StatusCode::OK, "application/octet-stream", notes),
+    match spawn::blocking(move || member.time_index().share(query.after)).await {
+        Ok(samples) => reply(StatusCode::OK, "application/octet-stream", samples),
         Err(_) => error(StatusCode::SERVICE_UNAVAILABLE, "server stopped"),
     }
 }
 
-/// How far one peer has been asked.
+/// The progress of the requests to one peer.
 #[derive(Default)]
-struct Asked {
-    /// The number of this process's gaps at the last response, and its applied index then.
+struct PeerProgress {
+    /// This process's count of gaps when the peer last responded. `index` is the index of the newest sample at that time.
     gaps: Option<u64>,
     index: u64,
     retry_at: Duration,
 }
 
-/// Asks each peer once after the start, and again after each time that this process has missed.
+/// Requests samples from each peer once after the start, and again after each new gap. Never returns.
 pub(crate) async fn collect(member: &Arc<Member>) {
-    let mut peers: BTreeMap<String, Asked> = BTreeMap::new();
+    let mut peers: BTreeMap<String, PeerProgress> = BTreeMap::new();
     loop {
         for url in urls(member) {
-            let index = member.moments().newest(0).index;
-            let gaps = Some(member.moments().gaps());
-            let asked = peers.entry(url.clone()).or_default();
-            if asked.gaps == gaps || member.now() < asked.retry_at || member.moments().is_behind() {
+            let index = member.time_index().newest(0).index;
+            let gaps = Some(member.time_index().gaps());
+            let progress = peers.entry(url.clone()).or_default();
+            if progress.gaps == gaps || member.now() < progress.retry_at || member.time_index().is_behind() {
                 continue;
             }
-            match inherit_from(member, &url, asked.index).await {
-                Some(()) => *asked = Asked { gaps, index, retry_at: Duration::ZERO },
-                None => asked.retry_at = member.now() + RETRY,
+            match fetch_from(member, &url, progress.index).await {
+                Some(()) => *progress = PeerProgress { gaps, index, retry_at: Duration::ZERO },
+                None => progress.retry_at = member.now() + RETRY,
             }
         }
         controllers::sleep_until_aligned_tick(&**member, INTERVAL).await;
@@ -93,14 +92,14 @@ fn urls(member: &Member) -> Vec<String> {
     }
 }
 
-async fn inherit_from(member: &Arc<Member>, url: &str, after: u64) -> Option<()> {
+async fn fetch_from(member: &Arc<Member>, url: &str, after: u64) -> Option<()> {
     let incarnation = member.cluster().lineage.incarnation;
     let query = Query { cluster: member.cluster_id(), incarnation, time: unix_time(), after };
     let body = Bytes::from(serde_json::to_vec(&query).expect("numbers make JSON"));
     let mut request = client::post(TIMES, JSON, body);
     request.extensions_mut().insert(client::LongestResponse(LONGEST_RESPONSE));
-    let response = client::send(member.credentials(), url, request, LIMIT).await.ok()?;
-    let notes = (response.status() == StatusCode::OK).then(|| response.into_body())?;
+    let response = client::send(member.credentials(), url, request, TIMEOUT).await.ok()?;
+    let samples = (response.status() == StatusCode::OK).then(|| response.into_body())?;
     let member = Arc::clone(member);
-    spawn::blocking(move || moments::inherit(&member, &notes)).await.ok()
+    spawn::blocking(move || revision_times::inherit(&member, &samples)).await.ok()
 }

@@ -1,7 +1,6 @@
 //! Remembers the certificates that clients present, to warn before one expires.
 //!
-//! A connection can outlast its certificate, and many clients can share one common name. So the newest handshake of each name and
-//! host counts. The warning ends when that client connects with a renewed certificate, or has stayed away for a day.
+//! A connection can outlast its certificate, and many clients can share one common name. So only the newest handshake counts for each pair of name and host. The warning disappears when that client connects with a renewed certificate, or has stayed away for a day.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,7 +10,7 @@ use api::cairnpb::Problem;
 use api::limits::CERTIFICATE_NOTICE;
 use api::problems::{Kind, Severity, expiry_in_words};
 
-/// For how long a client without a connection is remembered, in seconds. So a daily job is reported between its runs.
+/// For how long a client without a connection is remembered, in seconds. It is longer than a day, so that a daily job stays reported between its runs.
 const ABSENCE: i64 = 25 * 3_600;
 
 /// Clients without a connection are remembered only while there are fewer entries than this.
@@ -20,16 +19,16 @@ const MAX_ENTRIES: usize = 1_000;
 /// The most names that are reported. Those that expire first are chosen.
 const MAX_PROBLEMS: usize = 10;
 
-/// A client as far as its certificate is concerned.
+/// The identity under which a client's certificate is tracked.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Holder {
     /// The common name.
     pub(super) name: Arc<str>,
-    /// None on a Unix socket.
+    /// The client's IP address, or None on a Unix socket.
     pub(super) host: Option<IpAddr>,
 }
 
-/// All times are in seconds since 1970.
+/// The newest certificate of each holder. All times are in seconds since 1970.
 #[derive(Default)]
 pub(super) struct Certificates(BTreeMap<Holder, Presented>);
 
@@ -79,12 +78,12 @@ impl Certificates {
             };
             let host = holder.host.map_or("a Unix socket".to_owned(), |host| host.to_string());
             let when = expiry_in_words(presented.expiry, now)?;
-            // The name is not the problem's subject, which the metrics would show to every caller.
+            // The name is not set as the problem's subject, because the metrics show subjects to every caller.
             let problem = Kind::CertificateExpires
                 .with(format!("The certificate {name} of a client at {host} {when}."))
                 .instead("Renew it, and make that client connect again.")
                 .run("cairn clients");
-            // The cluster itself is not at risk, and some clients renew short-lived certificates by themselves.
+            // This is only a warning: the cluster itself is not at risk, and some clients renew short-lived certificates by themselves.
             Some(Problem { severity: Severity::Warning.name().to_owned(), ..problem })
         };
         expiring.into_iter().take(MAX_PROBLEMS).filter_map(problem).collect()

@@ -1,4 +1,4 @@
-//! Physical compactions on request, and defragmentations.
+//! Waits for physical compactions, and runs the defragmentations that clients request.
 
 use std::time::{Duration, Instant};
 
@@ -9,14 +9,14 @@ use crate::jobs::Job;
 use crate::member::Member;
 use crate::spawn;
 
-/// The interval at which a defragmentation checks whether the one or the compaction before it has ended.
+/// The interval at which a defragmentation checks whether an earlier defragmentation or compaction has finished.
 const BUSY_POLL: Duration = Duration::from_millis(20);
 
 /// Waits until a compaction to `revision` has removed its rows from the disk.
 pub(crate) async fn compacted(member: &Member, revision: i64) {
     member.compaction.progress.finished(revision).await;
     let backend = member.backend().clone();
-    // A failure of the backend ends the member, which its flusher reports.
+    // The error is ignored here, because the flusher reports a failure of the backend and stops the member.
     let _ = spawn::blocking(move || {
         let _giving_way = backend.give_way();
         backend.flush_all()
@@ -36,7 +36,7 @@ pub fn defragment(member: &Member) -> Result<(), backend::Error> {
     loop {
         match file.defragment() {
             Err(backend::Error::Busy) => std::thread::sleep(BUSY_POLL),
-            // With compression, a rollback or the erasure of a dictionary may depend on this copy.
+            // A full disk is ignored only if the copy would gain little. With compression it is an error, because a rollback to an earlier release, or the erasure of a dictionary, may depend on the copy.
             Err(error) if error.is_disk_full() && !file.has_free_space() && !file.is_compressed()? => {
                 tracing::warn!(
                     %error,
@@ -75,12 +75,12 @@ fn finish_compaction(member: &Member) -> Result<(), backend::Error> {
 pub struct Defragmentations(watch::Sender<usize>);
 
 impl Defragmentations {
-    /// The current number.
+    /// The number of defragmentations that are running now.
     pub fn running(&self) -> usize {
         *self.0.borrow()
     }
 
-    /// A receiver of its changes.
+    /// A receiver that is notified when the number changes.
     pub fn subscribe(&self) -> watch::Receiver<usize> {
         self.0.subscribe()
     }

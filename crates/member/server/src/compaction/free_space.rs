@@ -1,7 +1,6 @@
-//! Rewrites the store's file when much of it stays free, so that nobody has to call Defragment.
+//! Defragments the database automatically when its file stays *sparse*, which means that much of it is free space. So the operator need not call Defragment.
 //!
-//! Space that a rollout needed will be needed by the next one. So the file must be sparse for hours on end, unless the disk is
-//! short or a full quota has been cleared. Requests go on during a rewrite. If the process ends meanwhile, the old file is still in use.
+//! Space that one rollout has needed will be needed by the next. So the file must stay sparse for hours, unless the disk is short of space, or data that filled the quota have been deleted. Requests continue during a rewrite. If the process exits meanwhile, the next start uses the old file.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,16 +14,16 @@ use crate::config::{Compression, Config};
 use crate::jobs::{DISK_RESERVE, Job, Needs, check_start};
 use crate::member::Member;
 
-/// The checks in a row that must find the file sparse. That is three hours: three automatic compactions, or 36 of Kubernetes.
+/// How many consecutive checks must find the file sparse. They last three hours, which covers three automatic compactions, or 36 compactions by Kubernetes.
 const SPARSE_CHECKS: u32 = 1_080;
 
-/// The checks that are left out after a rewrite has failed or the process has ended during one: ten minutes.
+/// How many checks are skipped after a rewrite has failed or the process has exited during one. They last ten minutes.
 const RETRY_CHECKS: u32 = 60;
 
-/// The percentage of the quota from which etcd's alert `etcdDatabaseQuotaLowSpace` fires. It reads the file's size.
-const ALERT: u64 = 95;
+/// The percentage of the quota from which etcd's alert `etcdDatabaseQuotaLowSpace` fires. The alert uses the file's size, including its free space.
+const ALERT_PERCENT: u64 = 95;
 
-/// Rewrites a store of an earlier version, and then the file whenever that is due, until the member stops.
+/// Checks the database periodically until the member stops, and rewrites it if it has the format of an earlier release or too much free space.
 pub(crate) async fn monitor(member: &Arc<Member>) {
     let interval = member.config().space_interval;
     let mut schedule = Schedule::default();
@@ -32,9 +31,9 @@ pub(crate) async fn monitor(member: &Arc<Member>) {
         schedule.fail("the process exited during the last defragmentation");
     }
     loop {
-        let on = Arc::clone(member);
+        let owned = Arc::clone(member);
         let work = move || {
-            if on.panics.catch_now("defragmentation", || check(&on, &mut schedule)).is_err() {
+            if owned.panics.catch_now("defragmentation", || check(&owned, &mut schedule)).is_err() {
                 schedule.fail("the last defragmentation panicked");
             }
             schedule
@@ -49,11 +48,11 @@ pub(crate) async fn monitor(member: &Arc<Member>) {
 struct Space {
     is_of_earlier_format: bool,
     is_sparse: bool,
-    /// Whether the disk has less than twice the room for a copy. Later there might be none.
+    /// Whether the disk has less than twice the room that a copy needs. The rewrite is then urgent, since the room may soon be gone.
     is_disk_short: bool,
-    /// Whether only its free space keeps the file near the quota.
-    is_needlessly_full: bool,
-    /// Whether its data are near the quota too, or the alarm says that they were.
+    /// Whether the file is near the quota only because of its free space.
+    is_full_of_free_space: bool,
+    /// Whether the data themselves are near the quota, or the NOSPACE alarm is raised.
     is_full: bool,
 }
 
@@ -67,9 +66,9 @@ enum Decision {
 #[derive(Default)]
 struct Schedule {
     sparse_checks: u32,
-    /// Whether the file was rewritten near the quota since its data were last full. Steady updates let it grow to the quota again and again.
+    /// Whether the file was rewritten for being near the quota, since its data were last full. That is done only once, because steady updates make the file grow to the quota again and again.
     has_shrunk: bool,
-    /// The checks until the next attempt, and why the last one failed.
+    /// The number of checks until the next attempt. `failure` is the reason why the last attempt failed.
     retry_in: u32,
     failure: String,
 }
@@ -78,10 +77,10 @@ impl Schedule {
     fn decide(&mut self, space: Space) -> Decision {
         self.sparse_checks = if space.is_sparse { self.sparse_checks.saturating_add(1) } else { 0 };
         self.retry_in = self.retry_in.saturating_sub(1);
-        let patience = if space.is_disk_short { 1 } else { SPARSE_CHECKS };
+        let required_checks = if space.is_disk_short { 1 } else { SPARSE_CHECKS };
         self.has_shrunk &= !space.is_full;
-        let is_cleared = space.is_needlessly_full && !self.has_shrunk;
-        if !space.is_of_earlier_format && !is_cleared && self.sparse_checks <= patience {
+        let is_cleared = space.is_full_of_free_space && !self.has_shrunk;
+        if !space.is_of_earlier_format && !is_cleared && self.sparse_checks <= required_checks {
             Decision::NotDue
         } else if self.retry_in > 0 {
             Decision::Skip(format!("{}; the next attempt is delayed", self.failure))
@@ -91,7 +90,7 @@ impl Schedule {
     }
 
     fn succeed(&mut self, space: Space) {
-        self.has_shrunk |= space.is_needlessly_full;
+        self.has_shrunk |= space.is_full_of_free_space;
     }
 
     fn fail(&mut self, failure: &str) {
@@ -105,19 +104,19 @@ fn check(member: &Member, schedule: &mut Schedule) {
     let needs = Needs { memory: file.defragment_memory(), disk: copy_bytes(member) };
     let (in_use, quota) = (member.backend().size_in_use(), member.quota());
     let space = Space {
-        // A store that cannot be read ends the member.
+        // The error can be ignored here, because an unreadable database stops the member anyway.
         is_of_earlier_format: file.is_of_earlier_format().unwrap_or(false),
         is_sparse: file.is_sparse(),
         is_disk_short: disk_free(member).is_some_and(|free| free < 2 * (needs.disk + DISK_RESERVE)),
-        is_needlessly_full: file.has_free_space() && only_looks_full(member.backend().size(), in_use, quota),
-        is_full: quota > 0 && percent(in_use, quota) >= ALERT || member.shared().alarms.get().no_space(),
+        is_full_of_free_space: file.has_free_space() && only_looks_full(member.backend().size(), in_use, quota),
+        is_full: quota > 0 && percent(in_use, quota) >= ALERT_PERCENT || member.shared().alarms.get().no_space(),
     };
     match schedule.decide(space) {
         Decision::NotDue => return member.jobs().not_due(Job::Defragmentation),
         Decision::Skip(reason) => return member.jobs().skip(Job::Defragmentation, reason),
         Decision::Rewrite => {}
     }
-    // A copy made during a compaction would keep the space of its rows.
+    // A copy that is made during a compaction would keep the space of the rows that are not removed yet.
     if !space.is_of_earlier_format && member.compaction.progress.is_due(member.store().compact_revision()) {
         return;
     }
@@ -125,12 +124,12 @@ fn check(member: &Member, schedule: &mut Schedule) {
         return member.jobs().skip(Job::Defragmentation, reason);
     }
     warn_of_decompression(member.config(), file.footprint());
-    match if space.is_of_earlier_format { migrate(member) } else { give_back(member) } {
+    match if space.is_of_earlier_format { migrate(member) } else { shrink_file(member) } {
         Ok(()) => {
             schedule.succeed(space);
             member.jobs().completed(Job::Defragmentation);
         }
-        // A client's Defragment is doing the same.
+        // A defragmentation that a client has requested is already running.
         Err(Error::Busy) => {}
         Err(error) => {
             tracing::warn!(%error, "failed to defragment the database; keeping the old file");
@@ -139,9 +138,9 @@ fn check(member: &Member, schedule: &mut Schedule) {
     }
 }
 
-/// Whether a file of this size fires etcd's alert, although its data leave room for writes. A quota of 0 is none.
+/// Whether a file of this size fires etcd's alert, although its data leave room for writes. A `quota` of 0 means that there is no quota.
 fn only_looks_full(size: u64, in_use: u64, quota: u64) -> bool {
-    quota > 0 && percent(size, quota) >= ALERT && percent(in_use, quota) < ROOM
+    quota > 0 && percent(size, quota) >= ALERT_PERCENT && percent(in_use, quota) < ROOM
 }
 
 fn migrate(member: &Member) -> Result<(), Error> {
@@ -151,10 +150,10 @@ fn migrate(member: &Member) -> Result<(), Error> {
         size = before,
         "the database is in the format of an earlier release; converting it to the current format"
     );
-    let mut told = began;
+    let mut last_logged = began;
     backend.file().defragment_with_progress(Some(DISK_RESERVE), |rows, of| {
-        if told.elapsed() >= Duration::from_secs(5) {
-            told = Instant::now();
+        if last_logged.elapsed() >= Duration::from_secs(5) {
+            last_logged = Instant::now();
             tracing::info!(rows, of, "converting the database");
         }
     })?;
@@ -166,7 +165,7 @@ fn migrate(member: &Member) -> Result<(), Error> {
     Ok(())
 }
 
-fn give_back(member: &Member) -> Result<(), Error> {
+fn shrink_file(member: &Member) -> Result<(), Error> {
     let backend = member.backend();
     let before = backend.size();
     backend.flush_all()?;
@@ -186,7 +185,7 @@ pub(super) fn copy_bytes(member: &Member) -> u64 {
     footprint::with_slack(member.backend().file().copy_bytes())
 }
 
-/// The free bytes on the store's disk; none if the file system does not say.
+/// The free bytes on the database's disk, or None if the file system does not report them.
 pub fn disk_free(member: &Member) -> Option<u64> {
     platform::free_bytes(member.config().dir().member())
 }
@@ -195,7 +194,7 @@ pub(crate) fn compresses(config: &Config) -> bool {
     config.compression == Compression::Zstd
 }
 
-/// Logs a warning if the member is about to write these data anew without their compression.
+/// Logs a warning if the member is about to rewrite compressed `data` without compression, so that the database will grow.
 pub(crate) fn warn_of_decompression(config: &Config, data: Footprint) {
     if let Some(reason) = data.warning(compresses(config)) {
         tracing::warn!(reason, "the database will grow");
@@ -210,7 +209,7 @@ mod tests {
         is_of_earlier_format: false,
         is_sparse: true,
         is_disk_short: false,
-        is_needlessly_full: false,
+        is_full_of_free_space: false,
         is_full: false,
     };
 
@@ -240,8 +239,8 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_grows_to_the_quota_again_is_rewritten_only_after_its_data_have() {
-        let grown = Space { is_needlessly_full: true, ..Space::default() };
+    fn a_second_rewrite_at_the_quota_needs_full_data_first() {
+        let grown = Space { is_full_of_free_space: true, ..Space::default() };
         let mut schedule = Schedule::default();
         schedule.succeed(SPARSE);
         assert_eq!(

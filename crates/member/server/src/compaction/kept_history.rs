@@ -1,4 +1,4 @@
-//! The memory and the disk that kept history may occupy, and how far it reaches.
+//! Kept history (`--keep-history`): checks whether the member has the memory and the disk space for it, and describes how far back it reaches.
 
 use std::collections::VecDeque;
 use std::os::unix::fs::MetadataExt as _;
@@ -12,15 +12,14 @@ use crate::compaction::free_space::{copy_bytes, disk_free};
 use crate::jobs::DISK_RESERVE;
 use crate::member::Member;
 
-/// The memory of an old version in the index, without the name of a deleted key.
+/// The memory that an old version occupies in the index. The bytes of deleted keys are counted separately.
 const VERSION_BYTES: u64 = 128;
 
 /// How long the space of a temporary file may still be occupied after its removal. It is freed in steps, and some file systems
 /// report that late.
-const FREEING: Duration = Duration::from_secs(60);
+const FREEING_TIME: Duration = Duration::from_secs(60);
 
-/// See [`controllers::CompactionHost::shortage`]. Old versions may have a quarter of the memory limit, and the disk must have room for
-/// a copy of the store. What requests and background jobs occupy does not count: they return it, but history is deleted for good.
+/// The reason why kept history must be shortened, if there is one (see [`controllers::CompactionHost::shortage`]). Old versions may occupy a quarter of the memory limit, and the disk must have room for a copy of the store. What requests and background jobs occupy does not count: they release it soon, whereas deleted history is lost for good.
 pub(crate) fn shortage(member: &Member) -> Option<&'static str> {
     let sizes = member.store().sizes(&KeyRange::all());
     let memory = (sizes.old_versions() * VERSION_BYTES + sizes.deleted_bytes) as usize;
@@ -28,7 +27,7 @@ pub(crate) fn shortage(member: &Member) -> Option<&'static str> {
         return Some("has no more room for it within its --memory-limit");
     }
     let needed = copy_bytes(member) + DISK_RESERVE;
-    // In this order, a file that grows meanwhile does not cause a shortage.
+    // The free space is read before the temporary space, so that a temporary file that grows in between does not cause a false shortage.
     let free = disk_free(member)?;
     let temporary = temporary_bytes(member);
     let temporary = member.compaction.temporary_space.lock().update(member.now(), temporary);
@@ -39,7 +38,7 @@ pub(crate) fn shortage(member: &Member) -> Option<&'static str> {
 fn temporary_bytes(member: &Member) -> u64 {
     let dir = member.config().dir();
     let paths = [dir.drill(), dir.snapshots()].into_iter().flat_map(std::fs::read_dir).flatten().flatten();
-    // After a takeover, etcd's database may stay among the snapshots.
+    // After a conversion, etcd's database may remain in the directory of snapshots. That file is not temporary.
     let paths = paths.map(|entry| entry.path()).filter(|path| *path != dir.etcd_database());
     paths.map(|path| allocated_bytes(&path)).sum::<u64>() + member.backend().file().temporary_bytes()
 }
@@ -48,20 +47,20 @@ fn allocated_bytes(file: &Path) -> u64 {
     file.metadata().map_or(0, |metadata| metadata.blocks() * 512)
 }
 
-/// The largest measurement within [`FREEING`]. It keeps those that no later one has reached, with their times.
+/// Tracks the largest measurement of the last [`FREEING_TIME`]. The queue has the time and the value of each measurement that is larger than all later ones.
 #[derive(Default)]
 pub(super) struct RecentPeak(VecDeque<(Duration, u64)>);
 
 impl RecentPeak {
     /// Adds a measurement, and returns the peak.
     fn update(&mut self, now: Duration, bytes: u64) -> u64 {
-        self.0.retain(|&(time, earlier)| earlier > bytes && now < time + FREEING);
+        self.0.retain(|&(time, earlier)| earlier > bytes && now < time + FREEING_TIME);
         self.0.push_back((now, bytes));
         self.0[0].1
     }
 }
 
-/// The tenant with the most old versions outside the tenants in it, unless the keys without a tenant have more.
+/// The tenant whose old versions occupy the most space, not counting the tenants nested in it. Returns None if the keys outside all tenants occupy more.
 fn heaviest_tenant(member: &Member) -> Option<String> {
     let cluster = member.cluster();
     let tenants = cluster.tenancy.tenants();
@@ -84,19 +83,19 @@ fn heaviest_tenant(member: &Member) -> Option<String> {
     (weight > outside).then(|| tenant.name.clone())
 }
 
-/// Describes the kept history, if this member asks for some or the cluster has some.
+/// Describes the kept history. Returns None if this member has no `--keep-history` and the cluster keeps none.
 pub fn kept_history(member: &Member) -> Option<KeptHistory> {
-    let (cluster, store, asked) = (member.cluster(), member.store(), member.config().duties.keep_history);
+    let (cluster, store, requested) = (member.cluster(), member.store(), member.config().duties.keep_history);
     let (tenancy, compacted) = (&cluster.tenancy, store.compact_revision());
-    if asked.is_zero() && !tenancy.has_floors(store) {
+    if requested.is_zero() && !tenancy.has_floors(store) {
         return None;
     }
     let seconds = |time: Duration| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
-    let oldest_time = if compacted > 0 { member.moments().written(compacted) } else { None };
+    let oldest_time = if compacted > 0 { member.time_index().written(compacted) } else { None };
     let (kept, cut) = (seconds(tenancy.keep_history()), tenancy.reason_of_cut(store));
     let is_short = oldest_time.map_or(cut.is_some(), |oldest| backup::unix_time() - oldest < kept);
     let shortfall = match (member.compaction.progress.obstacle(), cut) {
-        (Some(obstacle), _) if asked > tenancy.keep_history() => obstacle.to_string(),
+        (Some(obstacle), _) if requested > tenancy.keep_history() => obstacle.to_string(),
         (_, Some(reason)) if is_short => reason.to_owned(),
         (_, None) if is_short => {
             "older revisions were already compacted: before --keep-history had its current value, by `cairn \
@@ -106,10 +105,10 @@ pub fn kept_history(member: &Member) -> Option<KeptHistory> {
         _ => String::new(),
     };
     let is_cut = is_short && cut.is_some();
-    let late_start = member.moments().first().filter(|first| first.revision > compacted.max(1));
+    let late_start = member.time_index().first().filter(|first| first.revision > compacted.max(1));
     Some(KeptHistory {
         seconds: kept,
-        asked_seconds: seconds(asked),
+        asked_seconds: seconds(requested),
         floor: tenancy.floor(store, "").max(0),
         oldest_time: oldest_time.unwrap_or(0),
         shortened_by: is_cut.then(|| heaviest_tenant(member)).flatten().unwrap_or_default(),

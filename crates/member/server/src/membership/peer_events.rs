@@ -1,4 +1,4 @@
-//! Events of the peers' thread, and the list of peers.
+//! Connects the member with the peer thread of the crate [`peer`]: handles that thread's events, and keeps its list of peers in step with the member list.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -19,7 +19,7 @@ use crate::snapshots::transfer;
 /// The oldest version of a member that may take part (etcd's number).
 const MIN_CLUSTER_VERSION: &str = "3.0.0";
 
-/// The member's side of the peers' thread.
+/// Receives the events of the peer thread.
 pub(crate) struct PeerEvents {
     member: Weak<Member>,
     failures: mpsc::UnboundedSender<ThreadFailure>,
@@ -71,11 +71,9 @@ impl Events for PeerEvents {
         }
     }
 
-    /// A leader is believed until it has been silent for an election timeout. A new one before that is known by its stream,
-    /// or by the vote that it got here.
+    /// Checks a Raft message that came by HTTP POST instead of a peer stream. While this member has a leader, it refuses such a message from a leader of a later term. A real new leader is recognized by its stream, by this member's vote for it, or after the old leader has been silent for an election timeout.
     ///
-    /// An entry that this version cannot decode would stop the member once it is committed. Such entries are accepted
-    /// only by the leader's stream, since later versions may write them.
+    /// An entry that this version cannot decode would stop the member once it is committed. Such entries are accepted only from the leader's stream, since later versions may write them.
     fn check_posted(&self, message: &Message) -> Result<(), String> {
         let Some(member) = self.member() else { return Ok(()) };
         let (raft, body) = (member.raft(), &message.body);
@@ -144,9 +142,9 @@ impl Events for PeerEvents {
         }
     }
 
-    /// The thread may have panicked in raft, without which the member must not go on.
+    /// Stops the member, because the peer thread may have panicked inside Raft.
     fn failed(&self, cause: &str) {
-        // The receiver is gone once the process is ending.
+        // The receiver is gone if the process is already exiting.
         let _ = self.failures.send(ThreadFailure { thread: "peers".to_owned(), cause: cause.to_owned() });
     }
 
@@ -157,7 +155,7 @@ impl Events for PeerEvents {
     }
 }
 
-/// Notes that this member was removed from the cluster.
+/// Records and logs that this member was removed from the cluster.
 fn mark_removed(member: &Member) {
     if member.phases.removed.set() && !member.awaits_repair() {
         tracing::error!(
@@ -191,7 +189,7 @@ fn remove_unreadable(member: &Member, message: &mut Message) {
     });
 }
 
-/// Starts the peers' thread, without peers.
+/// Starts the peer thread. [`connect`] adds the peers afterwards.
 pub(crate) fn start(
     member: &Arc<Member>,
     failures: mpsc::UnboundedSender<ThreadFailure>,
@@ -239,7 +237,7 @@ pub(crate) fn follow(member: &Member, before: &Cluster, after: &Cluster) {
             Some(_) => {}
         }
     }
-    // A member that joins applies the changes one after the other, so a member that is missing now need not be removed.
+    // Only explicit removals count. A member that joins replays the changes from the beginning, so a peer that is missing from `after` may still be added later.
     for id in after.removed.difference(&before.removed).filter(|id| **id != member.id()) {
         member.leaving.lock().push((*id, Instant::now()));
     }
@@ -248,8 +246,7 @@ pub(crate) fn follow(member: &Member, before: &Cluster, after: &Cluster) {
     }
 }
 
-/// Disconnects members that were removed a while ago. Not at once: they should learn of their removal from the log, and
-/// a removed leader has still to name its successor.
+/// Disconnects the members that were removed more than an election timeout ago. The delay lets them learn of their removal from the log, and lets a removed leader transfer its leadership.
 pub(crate) fn disconnect_removed(member: &Member) {
     let timeout = member.config().duties.election_timeout;
     for (id, _) in member.leaving.lock().extract_if(.., |(_, since)| since.elapsed() > timeout) {
@@ -265,7 +262,7 @@ pub(crate) fn replace(member: &Member, before: &Cluster, after: &Cluster) {
     for id in gone.filter(|id| **id != member.id()) {
         member.peers().remove(*id);
     }
-    // A peer that was added before its membership was known is a member now.
+    // A peer that was added as a remote, before its membership was known, becomes a full peer now.
     for (id, other) in after.members.iter().filter(|(id, _)| **id != member.id()) {
         member.peers().add(*id, &other.peer_urls);
     }

@@ -5,10 +5,9 @@
 //!
 //! - Every member keeps it in its data directory, so it holds after a restart, even if no other member runs.
 //! - Every member announces it, signed, when a peer connects, and that peer adopts it.
-//! - A new member asks for it before it writes its first WAL entry or opens its peer port ([`inherit`]).
+//! - A new member queries it before it writes its first WAL entry or opens its peer port ([`inherit`]).
 //!
-//! It is not an entry of the log, because a new member needs it before it can trust any sender of the log. Members of etcd have
-//! no secret, so beside one it is never turned on. The word `unsigned` in the secret turns it off.
+//! The requirement is not stored in the Raft log, because a new member needs it before it can trust any sender of that log. etcd has no cluster secret, so the requirement is never turned on while a member runs etcd. The word `unsigned` in the secret turns it off.
 
 use std::time::{Duration, Instant};
 
@@ -21,14 +20,14 @@ use crate::calls::members;
 use crate::config::Config;
 use crate::member::Member;
 
-/// How often a member looks whether all others know the secret.
-const LOOK: Duration = Duration::from_millis(500);
+/// How often a member checks whether all others have proved the secret.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a new member waits for each member that it asks.
-const ASK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a new member waits for the response of each other member.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a secret may take to reach all members before the log names those without it.
-const INTRODUCTION: Duration = Duration::from_secs(60);
+/// How long after the start a warning lists the members that still lack the secret.
+const WARNING_DELAY: Duration = Duration::from_secs(60);
 
 /// Stores whether the cluster requires signatures.
 fn record(config: &Config, is_required: bool) -> Result<(), datadir::Error> {
@@ -42,16 +41,16 @@ fn was_required_at_start(member: &Member) -> bool {
 /// Adopts the requirement of the cluster that a new member joins. `others` are its members.
 ///
 /// # Errors
-/// None of them responds, or the requirement cannot be stored.
+/// No member responds, or the requirement cannot be stored.
 pub(crate) fn inherit(config: &Config, others: &[Other]) -> Result<(), String> {
     if !config.duties.secret.is_set() || config.duties.secret.takes_unsigned() || others.is_empty() {
         return Ok(());
     }
     let credentials = Credentials { tls: &config.peer_tls, secret: Some(&config.duties.secret), id: None };
     let urls = others.iter().flat_map(|other| &other.peer_urls);
-    let questions: Vec<_> =
-        urls.map(|url| client::requires_signatures(credentials, url, ASK_TIMEOUT)).collect();
-    let responses: Vec<bool> = members::wait(join_all(questions)).into_iter().flatten().flatten().collect();
+    let requests: Vec<_> =
+        urls.map(|url| client::requires_signatures(credentials, url, REQUEST_TIMEOUT)).collect();
+    let responses: Vec<bool> = members::wait(join_all(requests)).into_iter().flatten().flatten().collect();
     if responses.is_empty() {
         return Err("cannot join the cluster: no member responded when asked whether peer requests must be \
             signed with the cluster secret. Check that the members are running and reachable at their peer \
@@ -64,7 +63,7 @@ pub(crate) fn inherit(config: &Config, others: &[Other]) -> Result<(), String> {
     }
 }
 
-/// Before the member speaks with others: demands the secret if it did so before.
+/// Requires signatures if they were required before the restart. Call it before the member connects to its peers.
 pub(crate) fn resume(member: &Member) {
     let config = member.config();
     let secret = &config.duties.secret;
@@ -74,7 +73,7 @@ pub(crate) fn resume(member: &Member) {
         }
         return;
     }
-    // Without a secret, or while it is taken away, the next one is introduced anew.
+    // The secret is absent or is being removed. The record is cleared, so that a later secret is again introduced member by member.
     if let Err(error) = record(config, false) {
         tracing::warn!(%error, "cannot remove the file which records that the cluster secret is required");
     }
@@ -86,7 +85,7 @@ pub(crate) fn resume(member: &Member) {
     }
 }
 
-/// Demands the secret as soon as all members know it, and stores the requirement, also one that a peer has announced.
+/// Requires signatures as soon as all members have proved the secret, or a peer has announced the requirement. Stores the requirement in the data directory.
 pub(crate) async fn demand_once_shared(member: &Member) {
     let config = member.config();
     if !config.duties.secret.is_set()
@@ -100,12 +99,12 @@ pub(crate) async fn demand_once_shared(member: &Member) {
     loop {
         let cluster = member.cluster();
         let others = cluster.members.values().filter(|other| other.id != member.id());
-        let strangers: Vec<&str> = others
+        let without_secret: Vec<&str> = others
             .filter(|other| !member.peers().shares_secret(other.id))
             .map(|other| other.name.as_str())
             .collect();
         if config.duties.secret.is_demanded()
-            || strangers.is_empty() && cluster.members.contains_key(&member.id())
+            || without_secret.is_empty() && cluster.members.contains_key(&member.id())
         {
             let mark = |member: &Member| record(member.config(), true);
             if let Err(error) = with_files(member, mark).await {
@@ -122,14 +121,14 @@ pub(crate) async fn demand_once_shared(member: &Member) {
             );
             return;
         }
-        if !has_warned && started.elapsed() > INTRODUCTION {
+        if !has_warned && started.elapsed() > WARNING_DELAY {
             has_warned = true;
             tracing::warn!(
-                members = strangers.join(","),
+                members = without_secret.join(","),
                 "the peer port still accepts unsigned requests, because the listed members are down, run \
                  etcd or lack the cluster secret; run Cairn there, with the same ETCD_CLUSTER_SECRET"
             );
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }

@@ -2,8 +2,8 @@
 
 use crate::member::Member;
 
-/// Why this member gives no vote that the cluster may need, and what to do about it.
-pub fn voting_obstacle(member: &Member) -> Option<String> {
+/// Explains why this member withholds a vote that the cluster may need, and what the operator can do about it.
+pub fn withheld_vote_reason(member: &Member) -> Option<String> {
     let raft = member.raft();
     if raft.is_recovering() {
         return Some(

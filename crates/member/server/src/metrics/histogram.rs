@@ -1,9 +1,6 @@
-//! Histograms that every request updates.
+//! A fast histogram of durations, for the metrics that every request updates.
 //!
-//! Those of the Prometheus library search through their bounds and add to the sum in a loop. The bounds of etcd's
-//! histograms double, so the bucket of a time follows from its number of bits, and a sum in whole nanoseconds needs one
-//! addition: an observation is two additions. A sample with labels is identified by its position, so no text is looked
-//! up.
+//! The Prometheus library's histogram searches its bounds, and adds to a floating-point sum in a loop. The bounds of etcd's histograms double, so here the bucket follows from the bit length of the duration, and the sum is in whole nanoseconds. An observation is then two atomic additions. Each combination of label values is identified by its index, so no string is looked up.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,7 +11,7 @@ use prometheus::core::{Collector, Desc};
 use prometheus::proto::{Bucket, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 use prometheus::{Histogram as Plain, HistogramOpts, Registry};
 
-/// A histogram with a sample for each list of labels.
+/// A histogram of durations, with one time series for each combination of label values.
 #[derive(Clone)]
 pub struct Times(Arc<Family>);
 
@@ -25,14 +22,14 @@ struct Family {
     labels: &'static [&'static str],
     /// The first bound, in nanoseconds.
     first: u64,
-    samples: Vec<Sample>,
+    all_series: Vec<Series>,
 }
 
-struct Sample {
+struct Series {
     values: Vec<&'static str>,
-    /// The counts of the buckets; the last one is for times above all bounds.
+    /// The count of each bucket. The last bucket is for durations above all bounds.
     buckets: Vec<AtomicU64>,
-    /// In nanoseconds; it overflows after five hundred years.
+    /// The sum of the durations in nanoseconds. It overflows after five hundred years.
     sum: AtomicU64,
 }
 
@@ -50,22 +47,22 @@ impl Times {
         Self::with_labels(registry, shape, &[], vec![Vec::new()])
     }
 
-    /// A histogram with a sample for each list of label values. Samples without observations are not shown.
+    /// A histogram with one time series for each list of label values in `all_series`. A series without observations is not exposed.
     pub(crate) fn with_labels(
         registry: &Registry,
         shape: Shape,
         labels: &'static [&'static str],
-        samples: Vec<Vec<&'static str>>,
+        all_series: Vec<Vec<&'static str>>,
     ) -> Self {
         let Shape { name, help, first, bounds } = shape;
         let names = labels.iter().map(|&name| name.to_owned()).collect();
         let description =
             Desc::new(name.to_owned(), help.to_owned(), names, HashMap::new()).expect("a valid metric name");
-        let samples = samples
+        let all_series = all_series
             .into_iter()
             .map(|values| {
                 assert_eq!(values.len(), labels.len(), "{name} has a value for each label");
-                Sample {
+                Series {
                     values,
                     buckets: (0..=bounds).map(|_| AtomicU64::new(0)).collect(),
                     sum: AtomicU64::new(0),
@@ -73,25 +70,25 @@ impl Times {
             })
             .collect();
         let first = u64::try_from(first.as_nanos()).unwrap_or(u64::MAX).max(1);
-        let times = Self(Arc::new(Family { description, name, help, labels, first, samples }));
+        let times = Self(Arc::new(Family { description, name, help, labels, first, all_series }));
         registry.register(Box::new(times.clone())).expect("a metric name used once");
         times
     }
 
-    /// Adds an observation. Without labels, `place` is 0.
-    pub fn observe(&self, place: usize, took: Duration) {
-        let Family { first, samples, .. } = &*self.0;
-        let sample = &samples[place];
+    /// Adds an observation to the time series with index `index`, which is 0 for a histogram without labels.
+    pub fn observe(&self, index: usize, took: Duration) {
+        let Family { first, all_series, .. } = &*self.0;
+        let series = &all_series[index];
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        let bucket = bucket(*first, nanos).min(sample.buckets.len() - 1);
-        sample.buckets[bucket].fetch_add(1, Ordering::Relaxed);
-        sample.sum.fetch_add(nanos, Ordering::Relaxed);
+        let bucket = bucket(*first, nanos).min(series.buckets.len() - 1);
+        series.buckets[bucket].fetch_add(1, Ordering::Relaxed);
+        series.sum.fetch_add(nanos, Ordering::Relaxed);
     }
 }
 
 /// The first bucket whose bound is not below the time.
 fn bucket(first: u64, nanos: u64) -> usize {
-    // Rounded up, so that a time just above a bound is in the next bucket.
+    // The quotient is rounded up, so that a duration just above a bound falls into the next bucket.
     match nanos.div_ceil(first) {
         0 | 1 => 0,
         times => (u64::BITS - (times - 1).leading_zeros()) as usize,
@@ -99,10 +96,10 @@ fn bucket(first: u64, nanos: u64) -> usize {
 }
 
 impl Family {
-    fn metric(&self, sample: &Sample) -> Metric {
+    fn metric(&self, series: &Series) -> Metric {
         let mut count = 0;
         let mut bound = self.first as f64 / 1e9;
-        let (_, bounded) = sample.buckets.split_last().expect("there is a last bucket");
+        let (_, bounded) = series.buckets.split_last().expect("there is a last bucket");
         let buckets = bounded.iter().map(|held| {
             count += held.load(Ordering::Relaxed);
             let mut bucket = Bucket::default();
@@ -113,9 +110,9 @@ impl Family {
         });
         let mut histogram = Histogram::default();
         histogram.set_bucket(buckets.collect());
-        histogram.set_sample_count(sample.count());
-        histogram.set_sample_sum(sample.sum.load(Ordering::Relaxed) as f64 / 1e9);
-        let labels = self.labels.iter().zip(&sample.values).map(|(name, value)| {
+        histogram.set_sample_count(series.count());
+        histogram.set_sample_sum(series.sum.load(Ordering::Relaxed) as f64 / 1e9);
+        let labels = self.labels.iter().zip(&series.values).map(|(name, value)| {
             let mut pair = LabelPair::default();
             pair.set_name((*name).to_owned());
             pair.set_value((*value).to_owned());
@@ -127,7 +124,7 @@ impl Family {
     }
 }
 
-impl Sample {
+impl Series {
     fn count(&self) -> u64 {
         self.buckets.iter().map(|held| held.load(Ordering::Relaxed)).sum()
     }
@@ -140,13 +137,13 @@ impl Collector for Times {
 
     fn collect(&self) -> Vec<MetricFamily> {
         let family = &*self.0;
-        let told = family.samples.iter().filter(|sample| family.labels.is_empty() || sample.count() > 0);
-        let mut answer = MetricFamily::default();
-        answer.set_name(family.name.to_owned());
-        answer.set_help(family.help.to_owned());
-        answer.set_field_type(MetricType::HISTOGRAM);
-        answer.set_metric(told.map(|sample| family.metric(sample)).collect());
-        vec![answer]
+        let exposed = family.all_series.iter().filter(|series| family.labels.is_empty() || series.count() > 0);
+        let mut metrics = MetricFamily::default();
+        metrics.set_name(family.name.to_owned());
+        metrics.set_help(family.help.to_owned());
+        metrics.set_field_type(MetricType::HISTOGRAM);
+        metrics.set_metric(exposed.map(|series| family.metric(series)).collect());
+        vec![metrics]
     }
 }
 
@@ -208,12 +205,12 @@ mod tests {
     #[test]
     fn an_empty_histogram_is_not_exposed() {
         let registry = Registry::new();
-        let samples = vec![vec!["Put", "true"], vec!["Put", "false"]];
-        let times = Times::with_labels(&registry, shape("t"), &["type", "success"], samples);
+        let all_series = vec![vec!["Put", "true"], vec!["Put", "false"]];
+        let times = Times::with_labels(&registry, shape("t"), &["type", "success"], all_series);
         assert!(registry.gather().is_empty());
         times.observe(1, Duration::ZERO);
         let families = registry.gather();
-        let told: Vec<&str> = families[0].get_metric()[0].get_label().iter().map(LabelPair::value).collect();
-        assert_eq!((families[0].get_metric().len(), told), (1, vec!["Put", "false"]));
+        let exposed: Vec<&str> = families[0].get_metric()[0].get_label().iter().map(LabelPair::value).collect();
+        assert_eq!((families[0].get_metric().len(), exposed), (1, vec!["Put", "false"]));
     }
 }

@@ -21,7 +21,7 @@ const COUNTERS: [Counter; 8] = [
     }),
 ];
 
-/// A gauge likewise.
+/// The gauges of each peer, in the same form as [`COUNTERS`].
 const GAUGES: [Counter; 2] = [
     ("etcd_network_snapshot_send_inflights_total", "Snapshots being sent.", "To", |peer| {
         peer.snapshots_sending
@@ -31,7 +31,7 @@ const GAUGES: [Counter; 2] = [
     }),
 ];
 
-/// Registers the peers' counters.
+/// Reads the counters and gauges of the peers into `registry`.
 pub(crate) fn read(member: &Member, registry: &Registry) {
     let own = format!("{:x}", member.id());
     let counter = |name: &str, help: &str, labels: &[&str]| {
@@ -45,7 +45,7 @@ pub(crate) fn read(member: &Member, registry: &Registry) {
         gauges
     };
     let between = ["Local", "Remote"];
-    // As in etcd, this has the member itself, and removed members.
+    // As in etcd, this gauge includes the member itself, and removed members.
     let known = gauge(
         "etcd_network_known_peers",
         "1 for each member of the cluster; 0 once the member is removed.",

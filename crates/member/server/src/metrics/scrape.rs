@@ -1,11 +1,11 @@
-//! The text that Prometheus reads: registered metrics, and gauges of numbers from elsewhere.
+//! Renders the text that Prometheus scrapes: the registered metrics, and those that are read from the member's state at scrape time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::UNIX_EPOCH;
 
 use admission::{Resource, Usage};
 use api::ETCD_VERSION;
-use api::access::{self, Caller, Route, Verdict};
+use api::access::{self, Caller, Route, AccessDecision};
 use api::cairnpb::{Problem, Replica, Tenant};
 use api::etcdserverpb::AlarmType;
 use api::problems::Kind;
@@ -23,7 +23,7 @@ use crate::metrics::peers;
 pub fn scrape(member: &Member, found: &[Problem], caller: Caller) -> Vec<u8> {
     let _scrape = member.metrics().scrapes().begin();
     let has_names =
-        access::decide(Route::Metrics, caller, controllers::calls::policy(member)) == Verdict::Serve;
+        access::decide(Route::Metrics, caller, controllers::calls::policy(member)) == AccessDecision::Serve;
     let tenants = Tenants { all: service::tenants::list(member), has_names };
     let mut families = member.metrics().registry().gather();
     families.extend(current_values(member, &tenants).gather());
@@ -37,7 +37,7 @@ pub fn scrape(member: &Member, found: &[Problem], caller: Caller) -> Vec<u8> {
     text
 }
 
-/// The tenants, as the caller may see them.
+/// The tenants, and whether the caller may see their names.
 struct Tenants {
     all: Vec<Tenant>,
     has_names: bool,
@@ -57,7 +57,7 @@ impl Tenants {
     }
 }
 
-/// Metrics that exist for one scrape.
+/// A registry of metrics that are created for a single scrape.
 struct Readings(Registry);
 
 impl Readings {
@@ -80,7 +80,7 @@ impl Readings {
     }
 }
 
-/// The texts are left out, since the metrics need no login.
+/// One gauge for each problem. The messages are left out, because a scrape needs no login.
 fn problems(found: &[Problem], tenants: &Tenants) -> Registry {
     let options =
         Opts::new("cairn_problem", "1 while this member reports the problem; `cairn status` explains it.");
@@ -203,7 +203,7 @@ fn health(member: &Member, to: &Readings) {
         raft.pending() as f64,
     );
     to.counter("etcd_server_leader_changes_seen_total", "Leader changes seen.", raft.leader_changes() as f64);
-    // With 0, etcd's alerts would find a replica, which has no quota, over its quota.
+    // A missing quota, as on a replica, is reported as infinite. With 0, etcd's alerts would find the database over its quota.
     let limit = if member.quota() == 0 { f64::INFINITY } else { member.quota() as f64 };
     to.gauge(
         "etcd_server_quota_backend_bytes",
@@ -219,7 +219,7 @@ fn health(member: &Member, to: &Readings) {
     to.gauge(
         "cairn_server_vote_withheld",
         "Whether this member does not vote: it has lost entries, is a clone, or has another cluster's data.",
-        flag(crate::voting_obstacle(member).is_some()),
+        flag(crate::withheld_vote_reason(member).is_some()),
     );
     to.gauge(
         "cairn_server_blocked_tasks",
@@ -245,7 +245,7 @@ fn machine(member: &Member, to: &Readings) {
     to.0.register(Box::new(gauges)).expect("a metric name used once");
 }
 
-/// A replica has no checksum, since it is compared in fewer settings.
+/// The checksum by which an alert compares the settings of members. A replica has none, because fewer of its settings must match.
 fn settings(member: &Member, to: &Readings) {
     if !member.replication.is_replica() {
         to.gauge(
@@ -256,7 +256,7 @@ fn settings(member: &Member, to: &Readings) {
     }
 }
 
-/// A member without TLS has none of these.
+/// The metrics of certificates. A member without TLS has none.
 fn certificates(member: &Member, to: &Readings) {
     let certificates = crate::certificates(member);
     let Some(first) = certificates.expiries.iter().map(|one| one.time).min() else { return };
@@ -413,7 +413,7 @@ fn versions(member: &Member, to: &Readings) {
     );
     to.labelled("cairn_server_version", "Cairn's own version.", "server_version", env!("CARGO_PKG_VERSION"));
     if let Some(version) = &member.cluster().version {
-        // Major and minor only, since patches make no difference to a cluster.
+        // The label has only the major and minor version, since the patch version makes no difference to a cluster.
         let version = version.rsplit_once('.').map_or(version.as_str(), |(feature, _)| feature);
         to.labelled("etcd_cluster_version", "The cluster's version.", "cluster_version", version);
     }
@@ -469,8 +469,7 @@ fn optional_features(member: &Member, to: &Readings) {
     }
 }
 
-/// The fence, and this replica and those that follow this process. A cluster that never had a replica has only the member's name,
-/// which shows that a former replica is not gone.
+/// The metrics of the fence, of this replica, and of the replicas that follow this process. A cluster that never had a replica exports only the member's name. By that name, an alert sees that a former replica has become a member, and is not missing.
 fn replicas(member: &Member, to: &Readings) {
     let lineage = &member.cluster().lineage;
     let (is_replica, is_fenced) = (member.replication.is_replica(), lineage.fence.is_some());
@@ -492,7 +491,7 @@ fn replicas(member: &Member, to: &Readings) {
         flag(is_fenced),
     );
     let mut replicas = crate::replicas(member);
-    // It may have turned to another source, or have become a member.
+    // Replicas that are gone are left out: they may follow another source by now, or have become members.
     let cluster = member.cluster();
     let has_joined =
         |one: &Replica| !one.is_current && cluster.members.values().any(|it| it.name == one.name);
@@ -516,7 +515,7 @@ fn replicas(member: &Member, to: &Readings) {
 fn backups(member: &Member, to: &Readings) {
     let status = member.scheduled_backups.status();
     let backup::Status { newest, full, failures, gaps_found: gaps, .. } = status;
-    // Zero before the first backup of this leader: as old as can be.
+    // Before this leader's first backup the time is 0, so that the backups look as old as possible.
     let newest = newest.map_or((0, 0), |newest| (newest.time, newest.revision));
     let (full_time, full_size) = full.unwrap_or_default();
     to.gauge(

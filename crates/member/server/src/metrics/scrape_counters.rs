@@ -2,37 +2,37 @@
 
 use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
 
-/// The numbers of past and present scrapes.
+/// The number of completed scrapes, and of those in progress.
 pub(crate) struct Scrapes {
     done: IntCounter,
-    under_way: IntGauge,
+    in_flight: IntGauge,
 }
 
-/// A present scrape, which becomes a past one when this is dropped.
+/// A scrape in progress. Dropping it counts the scrape as completed.
 pub(crate) struct Scrape<'a>(&'a Scrapes);
 
 impl Scrapes {
     pub(crate) fn new(registry: &Registry) -> Self {
         let done = Opts::new("promhttp_metric_handler_requests_total", "Scrapes, by HTTP status.");
         let done = IntCounterVec::new(done, &["code"]).expect("a valid metric name");
-        let under_way = IntGauge::new("promhttp_metric_handler_requests_in_flight", "Scrapes under way.");
-        let under_way = under_way.expect("a valid metric name");
-        // The others stay zero: a scrape cannot fail.
-        let [done_well, ..] = ["200", "500", "503"].map(|code| done.with_label_values(&[code]));
+        let in_flight = IntGauge::new("promhttp_metric_handler_requests_in_flight", "Scrapes under way.");
+        let in_flight = in_flight.expect("a valid metric name");
+        // The counters of 500 and 503 stay zero, because a scrape cannot fail.
+        let [succeeded, ..] = ["200", "500", "503"].map(|code| done.with_label_values(&[code]));
         registry.register(Box::new(done)).expect("a metric name used once");
-        registry.register(Box::new(under_way.clone())).expect("a metric name used once");
-        Self { done: done_well, under_way }
+        registry.register(Box::new(in_flight.clone())).expect("a metric name used once");
+        Self { done: succeeded, in_flight }
     }
 
     pub(crate) fn begin(&self) -> Scrape<'_> {
-        self.under_way.inc();
+        self.in_flight.inc();
         Scrape(self)
     }
 }
 
 impl Drop for Scrape<'_> {
     fn drop(&mut self) {
-        self.0.under_way.dec();
+        self.0.in_flight.dec();
         self.0.done.inc();
     }
 }

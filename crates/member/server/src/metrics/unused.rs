@@ -1,6 +1,6 @@
 //! Metrics of features that only etcd has. They exist for dashboards, and stay zero.
 //!
-//! - `etcd_debugging_store_*` are about the store of etcd's API of before 2016;
+//! - `etcd_debugging_store_*` are about the store of etcd's v2 API;
 //! - `etcd_grpc_proxy_*` are about a proxy that is part of etcd's binary;
 //! - a commit of bbolt has three phases, of which redb has only the last.
 
@@ -24,7 +24,7 @@ const GAUGES: [&str; 5] = [
     "etcd_grpc_proxy_watchers_coalescing_total",
 ];
 
-/// The help texts by `action`, and the action that an idle etcd shows.
+/// The counters with the label `action`, each with the one action that an idle etcd exposes.
 const ACTIONS: [(&str, &str); 2] =
     [("etcd_debugging_store_reads_total", "getRecursive"), ("etcd_debugging_store_writes_total", "set")];
 
@@ -33,7 +33,7 @@ const TIMES: [&str; 2] = [
     "etcd_debugging_disk_backend_commit_spill_duration_seconds",
 ];
 
-/// Registers them.
+/// Registers all of these metrics.
 pub(crate) fn register(registry: &Registry) {
     let enter = |metric| registry.register(metric).expect("a metric name used once");
     for name in COUNTERS {

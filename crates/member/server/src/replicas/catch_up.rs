@@ -1,13 +1,12 @@
-//! Before an unplanned promotion, a replica takes the entries that have survived elsewhere.
+//! Before an unplanned promotion, a replica fetches the newer entries that have survived in the backups, on members or on other replicas. These are the *survivors*.
 //!
-//! The running replica compares without storing anything, so that a refusal changes nothing. The start that makes it a member then
-//! takes the entries, and asks only those survivors that had some.
+//! There are two phases. The running replica compares its log with the survivors without storing anything, so that a refused promotion changes nothing. The start that makes it a member then fetches the entries, but only from the survivors that had newer ones.
 
 use std::convert::Infallible;
 
 use api::cairnpb::PromotionCheck;
 use api::cairnpb::promotion_check::Verdict;
-use apply::recovery::{Facts, Surviving, Way};
+use apply::recovery::{RecoveryFacts, Surviving, RecoveryKind};
 use backend::Backend;
 use controllers::recovery::survivors::{Batch, Tail, compare};
 use controllers::startup::StoredMember;
@@ -25,8 +24,8 @@ use crate::spawn;
 use crate::survivors::backups::{self, Reader};
 use crate::survivors::{self, Search};
 
-const FACTS: Facts = Facts {
-    way: Way::Promotion,
+const FACTS: RecoveryFacts = RecoveryFacts {
+    recovery_kind: RecoveryKind::Promotion,
     surviving: Surviving::Nothing,
     is_explicit: false,
     has_every_write: false,
@@ -52,14 +51,14 @@ async fn compare_running(
     choices: PromotionChoices,
 ) -> (Verdict, String, CatchUp) {
     let follower = follower::of(member);
-    let (applied, last) = (member.moments().newest(0), follower.upstream.position());
+    let (applied, last) = (member.time_index().newest(0), follower.upstream.position());
     let (id, last) = (member.id(), (Term(last.term), Index(last.index)));
     let mut tail = Tail::read(id, wal, last, (Index(applied.index), applied.revision));
-    let mut urls = follower.upstream.siblings();
+    let mut urls = follower.upstream.other_replicas();
     urls.extend(follower.upstream.urls().iter().map(ToString::to_string).chain(member.member_urls()));
     let (config, incarnation) = (member.config(), member.cluster().lineage.incarnation);
     let search = Search { config, id, cluster_id: member.cluster_id(), incarnation };
-    let facts = Facts { is_explicit: choices.drop_writes, ..FACTS };
+    let facts = RecoveryFacts { is_explicit: choices.drop_writes, ..FACTS };
     let needs_backups = facts.needs_backups()
         && !choices.force
         && !choices.ignore_unreadable_backups
@@ -97,7 +96,7 @@ async fn compare_running(
     (verdict, text, catch_up)
 }
 
-/// Takes the entries. The promotion is decided, so it goes on without the members and replicas that have been lost since.
+/// Fetches and stores the entries, during the start. The promotion is already decided, so it continues without the members and replicas that have been lost since the check.
 pub(super) fn take(
     config: &Config,
     backend: &Backend,

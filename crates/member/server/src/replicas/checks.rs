@@ -1,5 +1,4 @@
-//! The checks before a promotion. One fails only if the promotion would lose data, leave two sides that accept writes, or make a
-//! cluster that nobody can use. All else is a warning.
+//! The checks before a replica is promoted. A check fails only if the promotion would lose data, leave two clusters that accept writes, or create a cluster that no client can use. Any other finding is a warning.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,10 +9,10 @@ use api::cairnpb::{Problem, PromotionCheck};
 use api::problems::Kind;
 use apply::Fence;
 use controllers::scrub::Scrubber;
-use datadir::{Action, Rival};
+use datadir::{Action, CompetingReplica};
 use futures_util::future::join_all;
 use replica::fence::FenceError;
-use replica::wire::{Call, Request, Survey};
+use replica::wire::{Call, Request, ReplicaCheck};
 use replica::{Link as _, ReplicaHost as _};
 use tokio::time::timeout;
 
@@ -23,11 +22,11 @@ use crate::background::with_files;
 use crate::member::Member;
 use crate::spawn;
 
-/// The free space that the conversion may need for a new WAL.
-const SPARE: u64 = 64 << 20;
-/// How long an unplanned promotion looks for a side that accepts writes. A new connection takes several round trips.
+/// The free disk space that the promotion may need for a new WAL.
+const REQUIRED_DISK: u64 = 64 << 20;
+/// How long an unplanned promotion searches for another cluster that accepts writes. A new connection needs several round trips.
 pub(super) const SEARCH: Duration = Duration::from_secs(8);
-/// The greatest age of the cluster's hash, and the time limit of a greeting of this replica itself.
+/// The greatest age of the cluster's hash that the check accepts. It is also the timeout of the request with which this replica probes its own peer URL.
 const RECENT: Duration = Duration::from_secs(1);
 
 type Finding = (Verdict, String);
@@ -37,11 +36,11 @@ type Finding = (Verdict, String);
 pub(super) enum Plan {
     Planned,
     Unplanned,
-    /// Unplanned, and without regard to other sides.
+    /// An unplanned promotion that does not check whether another cluster accepts writes.
     Forced,
 }
 
-/// Runs all checks. Also returns the IDs of the members, which a planned promotion has found to honour a fence.
+/// Runs all checks. For a planned promotion, it also returns the IDs of the members, which have all confirmed that they honor a fence.
 pub(super) async fn run(member: &Member, follower: &Follower, plan: Plan) -> (Vec<PromotionCheck>, Vec<u64>) {
     let (is_planned, upstream) = (plan == Plan::Planned, &follower.upstream);
     let (source, members) = match plan {
@@ -52,28 +51,28 @@ pub(super) async fn run(member: &Member, follower: &Follower, plan: Plan) -> (Ve
             Err(why) => ((Verdict::Failed, why), Vec::new()),
         },
         Plan::Unplanned => (
-            verdict(other_side(member, follower).await, "no other known member or replica accepts writes"),
+            verdict(find_competing_cluster(member, follower).await, "no other known member or replica accepts writes"),
             Vec::new(),
         ),
         Plan::Forced => (ok("not checked, because of --force or --copy"), Vec::new()),
     };
-    // An emergency must not wait for a source.
+    // The source is queried further only if it has just responded, because an emergency promotion must not wait for it.
     let is_connected = match plan {
         Plan::Planned => source.0 == Verdict::Ok,
         Plan::Unplanned => source.0 == Verdict::Failed && upstream.is_current(member.now()),
         Plan::Forced => false,
     };
-    let (mut survey, mut hashes) =
+    let (mut replica_check, mut hashes) =
         (None, ok("not compared, because this promotion does not contact the cluster"));
     if is_connected {
         let url = member.config().duties.peer_urls.first().cloned().unwrap_or_default();
-        survey = replica::call(member, upstream, Call::Survey(url))
+        replica_check = replica::call(member, upstream, Call::ReplicaCheck(url))
             .await
             .ok()
-            .and_then(|response| response.survey);
+            .and_then(|response| response.replica_check);
         hashes = compared(hashes::compare(member, upstream, RECENT).await);
     }
-    let mut unfit = with_files(member, |member| unfitness(member, super::follower::of(member))).await;
+    let mut unfit = with_files(member, |member| unfit_reason(member, super::follower::of(member))).await;
     if is_planned && unfit.is_none() {
         unfit = check_files(member).await.err();
     }
@@ -84,9 +83,9 @@ pub(super) async fn run(member: &Member, follower: &Follower, plan: Plan) -> (Ve
         ("alarms", alarms(member, is_planned)),
         ("hashes", hashes),
         ("disk", verdict(unfit, "the data fit the disk and the quota")),
-        ("peer URL", peer_url(member, survey.as_ref(), is_planned).await),
+        ("peer URL", peer_url(member, replica_check.as_ref(), is_planned).await),
         ("joining", joining(member)),
-        ("settings", differences(&follower.as_member, survey.as_ref().map(|survey| &survey.settings))),
+        ("settings", differences(&follower.as_member, replica_check.as_ref().map(|replica_check| &replica_check.settings))),
     ];
     let check = |(name, (verdict, text)): (&str, Finding)| PromotionCheck {
         name: name.to_owned(),
@@ -107,7 +106,7 @@ fn verdict(failure: Option<String>, otherwise: &str) -> Finding {
 /// Waits until this replica has all committed entries.
 pub(super) async fn catch_up(member: &Member) -> Result<(), String> {
     member.linearize().await.map_err(|error| {
-        let why = super::replica_obstacle(member)
+        let why = super::replica_lag_reason(member)
             .unwrap_or_else(|| format!("the source cluster has no quorum ({error})"));
         format!("{why}. If the source cluster is permanently lost, promote without --planned")
     })
@@ -119,7 +118,7 @@ async fn members(member: &Member, follower: &Follower) -> Result<Vec<u64>, Strin
     Ok(checked.map_err(|error| format!("the source {error}"))?.members)
 }
 
-/// The text for another side that accepts writes.
+/// The message for a promotion that would cause a split brain. `what` describes the other cluster that accepts writes.
 pub(super) fn two_sides(what: &str) -> String {
     format!(
         "{what}, so after this promotion two clusters would accept writes. Use --planned to switch over \
@@ -127,12 +126,12 @@ pub(super) fn two_sides(what: &str) -> String {
     )
 }
 
-/// Another side that accepts writes, or is about to. All sources and siblings are asked, and all members in this replica's data.
-async fn other_side(member: &Member, follower: &Follower) -> Option<String> {
+/// Searches for another cluster that accepts writes, or is about to, and returns the message for it. Queries all sources, all other known replicas, and all members in this replica's data.
+async fn find_competing_cluster(member: &Member, follower: &Follower) -> Option<String> {
     let mut urls: BTreeSet<String> = follower.upstream.urls().iter().map(ToString::to_string).collect();
     urls.extend(member.member_urls());
-    let siblings = &follower.upstream.siblings() - &urls;
-    urls.extend(siblings.iter().cloned());
+    let other_replicas = &follower.upstream.other_replicas() - &urls;
+    urls.extend(other_replicas.iter().cloned());
     let mut greetings = Vec::new();
     for url in &urls {
         greetings.push(member.send(url, Request::default(), SEARCH));
@@ -155,8 +154,8 @@ async fn other_side(member: &Member, follower: &Follower) -> Option<String> {
     if let Ok(Some(_)) = read_index {
         return Some(two_sides("the source cluster still has a quorum"));
     }
-    match member.config().dir().state().map_or(Some(Rival::UNKNOWN), |state| state.peers.rival) {
-        Some(rival) if rival == Rival::UNKNOWN => {
+    match member.config().dir().state().map_or(Some(CompetingReplica::UNKNOWN), |state| state.peers.competing_replica) {
+        Some(rival) if rival == CompetingReplica::UNKNOWN => {
             return Some(
                 "another replica may have announced its promotion, but the record of that cannot be read. If \
                  no other replica was promoted, use --force"
@@ -169,8 +168,8 @@ async fn other_side(member: &Member, follower: &Follower) -> Option<String> {
         _ => {}
     }
     urls.iter().zip(greetings).find_map(|(url, greeting)| match greeting.map(|response| response.source) {
-        // The peer URL of a sibling may be a local one, which leads to an unrelated process here.
-        Err(error @ replica::Error::Refused(_)) if !siblings.contains(url) => Some(format!(
+        // A refusal at another replica's URL is ignored: that URL may be a loopback address, which leads to an unrelated process here.
+        Err(error @ replica::Error::Refused(_)) if !other_replicas.contains(url) => Some(format!(
             "a source is running and may still accept writes, but cannot be checked: {url} {error}. Correct \
              that, or use --force to promote anyway"
         )),
@@ -179,20 +178,20 @@ async fn other_side(member: &Member, follower: &Follower) -> Option<String> {
             "{url} belongs to a cluster that has been promoted from this one already"
         ))),
         Ok(source) if source.leader == 0 => None,
-        // At any other URL, a restore has changed the cluster ID.
-        Ok(source) if source.cluster_id != member.cluster_id() && siblings.contains(url) => None,
-        // It is fenced for good.
+        // At another replica's URL, a different cluster ID means an unrelated process. At any other URL it means a restore, which is reported below.
+        Ok(source) if source.cluster_id != member.cluster_id() && other_replicas.contains(url) => None,
+        // The process belongs to the cluster before a planned promotion, which is fenced for good.
         Ok(source) if lineage.is_continuous && source.incarnation == lineage.predecessor => None,
         Ok(source) if source.incarnation != lineage.incarnation => Some(format!(
             "{url} accepts writes, but its cluster was restored or recreated after this replica copied it. \
              To continue with this replica's data, stop that cluster and run the command again"
         )),
-        // A replica still names the leader for a while after it has been cut off.
+        // Only a member, whose `path` is empty, counts here. A replica still names the leader for a while after it has been cut off.
         Ok(source) => source.path.is_empty().then(|| two_sides(&format!("{url} still has a leader"))),
     })
 }
 
-/// The seconds since the replica was last known to be current, or -1.
+/// The seconds since the replica was last known to be current, or -1 if that is unknown.
 pub(super) fn age(member: &Member, follower: &Follower) -> i64 {
     let current_at = follower.upstream.current_at();
     let running = current_at.and_then(|at| i64::try_from(member.now().saturating_sub(at).as_secs()).ok());
@@ -252,7 +251,7 @@ fn compared(comparison: Comparison) -> Finding {
     }
 }
 
-fn unfitness(member: &Member, follower: &Follower) -> Option<String> {
+fn unfit_reason(member: &Member, follower: &Follower) -> Option<String> {
     if let Some(damage) = member.damage() {
         return Some(format!("its data is damaged: {damage}"));
     }
@@ -270,15 +269,15 @@ fn unfitness(member: &Member, follower: &Follower) -> Option<String> {
              --quota-backend-bytes"
         ));
     }
-    let free = crate::disk_free(member).filter(|free| *free < SPARE)?;
+    let free = crate::disk_free(member).filter(|free| *free < REQUIRED_DISK)?;
     Some(format!(
         "its disk has only {} free, and the promotion needs {}. Free some disk space",
         api::binary_size(free),
-        api::binary_size(SPARE)
+        api::binary_size(REQUIRED_DISK)
     ))
 }
 
-/// Reads the store and the WAL, since the cluster must not hand over to a replica that cannot start.
+/// Scrubs the database and the WAL, because the cluster must not hand over to a replica that cannot start.
 async fn check_files(member: &Member) -> Result<(), String> {
     let log = member.replication.log();
     let (member, log) = member.this().zip(log).ok_or("it is stopping")?;
@@ -291,10 +290,10 @@ async fn check_files(member: &Member) -> Result<(), String> {
     })
 }
 
-async fn peer_url(member: &Member, survey: Option<&Survey>, is_planned: bool) -> Finding {
+async fn peer_url(member: &Member, replica_check: Option<&ReplicaCheck>, is_planned: bool) -> Finding {
     let url = member.config().duties.peer_urls.first().map_or("", String::as_str);
-    let (reached, from) = match survey {
-        Some(survey) => (survey.reached, "the cluster"),
+    let (reached, from) = match replica_check {
+        Some(replica_check) => (replica_check.reached, "the cluster"),
         None => {
             let greeting = member.send(url, Request::default(), RECENT).await;
             (greeting.map_or(0, |response| response.source.id), "its own machine")
@@ -307,7 +306,7 @@ async fn peer_url(member: &Member, survey: Option<&Survey>, is_planned: bool) ->
         };
     }
     let text = format!("this replica is not reachable from {from} at {url}");
-    // A firewall can be opened later, and the member's URL can be updated. But the handover names this one for good.
+    // An unreachable URL is normally a warning: a firewall can be opened later, and the member's URL can be updated. But a handover records this URL permanently, so a planned promotion fails if the URL is certainly wrong.
     match is_planned && (reached != 0 || is_local(url)) {
         true => (
             Verdict::Failed,
@@ -326,22 +325,22 @@ async fn peer_url(member: &Member, survey: Option<&Survey>, is_planned: bool) ->
     }
 }
 
-/// Advice for a replica that members on other machines cannot ask whether it was promoted.
+/// A warning for a replica whose default peer URL is on localhost, so that members on other machines cannot check whether it was promoted.
 pub fn standby_advice(member: &Member) -> Option<Problem> {
     member.replication.upstream()?;
-    hidden_by_default(&member.config().duties.peer_urls, &member.member_urls())
+    default_url_advice(&member.config().duties.peer_urls, &member.member_urls())
 }
 
-fn hidden_by_default(own: &[String], members: &[String]) -> Option<Problem> {
+fn default_url_advice(own: &[String], members: &[String]) -> Option<Problem> {
     let text = "The members cannot reach this replica at its default peer URL on localhost, so they would \
         not notice if it were promoted. Set --listen-peer-urls to an address that they can reach. If you \
         will never promote this replica, use an address with 127.0.0.1 to silence this warning.";
     let is_hidden =
-        own == controllers::DutySettings::default().peer_urls && !members.iter().all(|url| is_local(url));
+        own == controllers::ControllerSettings::default().peer_urls && !members.iter().all(|url| is_local(url));
     is_hidden.then(|| Kind::StandbyUnreachable.with(text))
 }
 
-/// Whether a URL means another machine on each machine.
+/// Whether the host of a URL is `localhost`, a loopback address or the unspecified address, which other machines cannot use.
 pub(crate) fn is_local(url: &str) -> bool {
     let Some(host) = url.parse::<http::Uri>().ok().and_then(|url| Some(url.host()?.to_owned())) else {
         return false;
@@ -384,13 +383,13 @@ mod tests {
     fn only_a_default_url_beside_other_machines_gets_advice() {
         let [default, chosen, remote] =
             ["localhost", "127.0.0.1", "10.0.0.1"].map(|host| [format!("http://{host}:2380")]);
-        assert!(hidden_by_default(&default, &remote).is_some_and(|one| one.is(Kind::StandbyUnreachable)));
-        assert_eq!(hidden_by_default(&chosen, &remote), None);
-        assert_eq!(hidden_by_default(&default, &chosen), None);
+        assert!(default_url_advice(&default, &remote).is_some_and(|one| one.is(Kind::StandbyUnreachable)));
+        assert_eq!(default_url_advice(&chosen, &remote), None);
+        assert_eq!(default_url_advice(&default, &chosen), None);
     }
 
     #[test]
-    fn only_addresses_of_the_asking_machine_are_local() {
+    fn only_loopback_and_unspecified_addresses_are_local() {
         for url in ["http://localhost:2380", "https://[::1]:2380", "http://0.0.0.0:1", "http://127.0.0.2:1"] {
             assert!(is_local(url), "{url}");
         }

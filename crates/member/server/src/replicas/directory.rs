@@ -1,4 +1,6 @@
-//! The steps of a start that create the data directory of a replica, or change it to a member's or back.
+//! The steps of a start that create a replica's data directory, or change its role between replica and member.
+//!
+//! A replica's *record* in the data directory has its ID and its stage: fetched, following, promoting or promoted. A *greeting* is an empty request, to which a source responds with its identity.
 //!
 //! Every change can be interrupted, and the next start repeats it.
 
@@ -27,13 +29,13 @@ use super::{link, random_id};
 use crate::bootstrap::{self, StartError};
 use crate::config::Config;
 
-/// The time limit of a greeting, and the pause between two attempts to fetch the first snapshot.
-const GREETING: Duration = Duration::from_secs(5);
+/// The timeout of a greeting. `RETRY` is the pause between two attempts to reach the sources.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(250);
-/// A failure that lasts is logged again after so many attempts.
+/// A persistent failure is logged again after this many attempts.
 const LOG_EVERY: u64 = 100;
 
-/// Changes only the record of a replica.
+/// Replaces the replica's record, and keeps the rest of the directory's state.
 fn write_record(dir: &DataDir, record: Record) -> Result<(), StartError> {
     Ok(dir.update(|state| state.role.replica = Some(record))?)
 }
@@ -47,7 +49,7 @@ pub(crate) fn begin_following(config: &Config, record: Record) -> Result<(), Sta
     write_record(&dir, Record { stage: Stage::Following { claim: None }, ..record })
 }
 
-/// Notes that the present `--replica-of` no longer counts.
+/// Records the current value of `--replica-of` as outdated, so that later starts ignore the flag while it has this value.
 pub(crate) fn keep_former_sources(config: &Config) -> Result<(), datadir::Error> {
     if config.replica_of.is_empty() {
         return Ok(());
@@ -56,8 +58,8 @@ pub(crate) fn keep_former_sources(config: &Config) -> Result<(), datadir::Error>
     config.dir().update(|state| state.role.former_sources.clone_from(&config.replica_of))
 }
 
-/// Moves all entries of the WAL into the store. Returns the cluster ID and the state.
-fn settle(config: &Config) -> Result<(u64, Position, apply::Lineage), StartError> {
+/// Applies and flushes all entries of the WAL. Returns the cluster ID, the position of the last entry, and the lineage.
+fn apply_and_flush(config: &Config) -> Result<(u64, Position, apply::Lineage), StartError> {
     let backend = open_store(config, &config.dir())?;
     let mut stored = bootstrap::read_stored(config, &backend)?;
     bootstrap::replay(config, &backend, &mut stored)?;
@@ -71,17 +73,16 @@ fn settle(config: &Config) -> Result<(u64, Position, apply::Lineage), StartError
     ))
 }
 
-/// Makes a replica of a member that has handed over. Entries after the handover change no data, so it does
-/// not matter whether they are committed.
+/// Turns a member whose cluster has handed over into a replica. Entries after the handover change no data, so it does not matter whether they are committed.
 pub(crate) fn retire(config: &Config) -> Result<(), StartError> {
     let dir = config.dir();
     let differs_from = dir.state()?.role.handed_over;
     let _lock = dir.lock()?;
     let former = |cluster_id| Record::of_former_member(random_id(), cluster_id, config.replica_of.clone());
-    let record = match dir.has_wal().then(|| settle(config)) {
+    let record = match dir.has_wal().then(|| apply_and_flush(config)) {
         Some(Ok((cluster_id, ..))) => former(cluster_id),
         Some(Err(error)) if !error.is_damage() => return Err(error),
-        // The successor has all the data. An earlier release that was interrupted here may have moved the WAL aside.
+        // The WAL is damaged, or missing because an earlier release was interrupted at this step. The replica then fetches all data from the successor.
         _ => Record { differs_from, ..former(0) },
     };
     write_record(&dir, record)
@@ -89,16 +90,16 @@ pub(crate) fn retire(config: &Config) -> Result<(), StartError> {
 
 /// Waits until a process at `--join` confirms that its log continues the data of this replica. Raft would not notice another history.
 pub(crate) async fn check_join(config: &Config, record: &Record) -> Result<(), StartError> {
-    let (cluster_id, position, lineage) = config.dir().lock().map(|_lock| settle(config))??;
+    let (cluster_id, position, lineage) = config.dir().lock().map(|_lock| apply_and_flush(config))??;
     let (link, incarnation, call) =
         (link::of(config), lineage.incarnation, Some(Call::Feed(Reports::default())));
     let request =
         Request { cluster_id, incarnation, replica: record.id, position, call, ..Request::default() };
     config.duties.secret.demand();
     for attempt in 0.. {
-        let ask = async |url: &String| (url.clone(), link.send(url, request.clone(), GREETING).await);
+        let request_from = async |url: &String| (url.clone(), link.send(url, request.clone(), GREETING_TIMEOUT).await);
         let (mut responses, mut problems): (FuturesUnordered<_>, Vec<String>) =
-            (config.duties.join.iter().map(ask).collect(), Vec::new());
+            (config.duties.join.iter().map(request_from).collect(), Vec::new());
         while let Some((url, response)) = responses.next().await {
             let refused = |why: &str| {
                 Err(StartError::Cluster(format!(
@@ -109,7 +110,7 @@ pub(crate) async fn check_join(config: &Config, record: &Record) -> Result<(), S
                 Ok((_, None)) => return Ok(()),
                 Ok((source, Some(refusal))) => match refusal.reason() {
                     Reason::NeedsSnapshot if source.incarnation == incarnation => return Ok(()),
-                    // It has yet to follow the move that this replica has seen.
+                    // That process has not yet learned of the planned promotion that this replica has already followed.
                     _ if lineage.is_continuous && source.incarnation == lineage.predecessor => {
                         problems
                             .push(format!("{url} still belongs to the cluster from before the promotion"));
@@ -137,11 +138,11 @@ pub(crate) async fn check_join(config: &Config, record: &Record) -> Result<(), S
     Ok(())
 }
 
-/// Makes a member of a replica that the cluster in `initial_cluster` has admitted.
+/// Turns a replica into a member, after the cluster in `initial_cluster` has admitted it.
 pub(crate) fn join_with_data(config: &Config, record: &Record) -> Result<(), StartError> {
     let dir = config.dir();
     let _lock = dir.lock()?;
-    // After a crash, the next start makes a replica's WAL again.
+    // The stage goes back to `Fetched`, so that after a crash the next start creates a replica's WAL again.
     dir.replace_state(|state| state.into_replica(Record { stage: Stage::Fetched, ..record.clone() }))?;
     let first = bootstrap::prepare_join(config)?;
     if first.cluster_id != record.cluster_id {
@@ -183,16 +184,15 @@ fn begin_log(config: &Config, (id, cluster_id): (u64, u64), backend: &Backend) -
     wal.append_install(&meta, &state).and_then(|()| wal.sync()).map_err(StartError::Wal)
 }
 
-/// Fetches a snapshot for a new replica, or for the `known` one whose data differ from the cluster's. `moved_to` has the
-/// members, if this machine was one before it was emptied.
+/// Fetches a snapshot, for a new replica or for an existing one (`existing`) whose data differ from the cluster's. If this machine was a member before its cluster moved, `moved_to` has the peer URLs of the new members.
 pub(crate) async fn fetch_data(
     config: &Config,
-    known: Option<&Record>,
+    existing: Option<&Record>,
     moved_to: &[String],
 ) -> Result<(), StartError> {
     config.duties.secret.demand();
-    let record = match known {
-        Some(known) => known.clone(),
+    let record = match existing {
+        Some(existing) => existing.clone(),
         None if moved_to.is_empty() => Record::new(random_id(), 0),
         None => Record::of_former_member(random_id(), 0, moved_to.to_vec()),
     };
@@ -224,8 +224,7 @@ pub(crate) async fn fetch_data(
     }
 }
 
-/// Asks all sources who they are. Those of an incarnation that another source has replaced count as failed, and so do those that lack
-/// the data of `incarnation`.
+/// Greets all sources. A source counts as failed if another source has replaced its incarnation, or if it neither has nor continues `incarnation`.
 async fn greet<'a>(
     config: &Config,
     urls: &[&'a str],
@@ -234,7 +233,7 @@ async fn greet<'a>(
     let link = link::of(config);
     let mut greetings = Vec::new();
     for url in urls {
-        greetings.push(link.send(url, Request::default(), GREETING));
+        greetings.push(link.send(url, Request::default(), GREETING_TIMEOUT));
     }
     let sources =
         join_all(greetings).await.into_iter().map(|response| response.map(|response| response.source));
@@ -260,7 +259,7 @@ async fn greet<'a>(
     let sources: Vec<(&str, &Source)> =
         found.iter().filter_map(|(url, source)| Some((*url, source.as_ref().ok()?))).collect();
     for (url, one) in &sources {
-        // A member that is behind may not know of an incarnation that has just begun.
+        // Incarnation 0 matches any other, because a lagging member may not know that the first incarnation has begun.
         let differs = |other: &Source| {
             one.cluster_id != other.cluster_id
                 || one.incarnation != other.incarnation && one.incarnation.min(other.incarnation) != 0
@@ -285,7 +284,7 @@ impl Drop for NewDataDir<'_> {
     }
 }
 
-/// One attempt at one source. The outer error is this machine's, and the inner one the source's.
+/// Tries once to create the replica's data from one source. The outer error is a failure of this machine, and the inner error one of the source.
 async fn create_from(
     config: &Config,
     record: &Record,
@@ -335,13 +334,12 @@ async fn create_from(
     Ok(Ok(()))
 }
 
-/// By how much a promotion without a handover raises the revisions of a replica that was current `age` seconds ago. Clients may have
-/// seen those of a restore, which adds a billion, or of a replica that was promoted earlier.
-fn bump(age: i64) -> u64 {
+/// The amount by which an unplanned promotion raises the revision of a replica that was current `age` seconds ago. The result must exceed every revision that clients may have seen: those of a restore, which adds a billion, and those of a replica that was promoted earlier.
+fn revision_bump(age: i64) -> u64 {
     10_000_000_000 + 1_000_000 * age.clamp(0, 1_000_000_000).unsigned_abs()
 }
 
-/// Makes a member of the replica: first its store, in one transaction, then its WAL, and the record last.
+/// Turns the replica into the only member of a new cluster. It changes the store first, in one transaction, then the WAL, and the record last.
 pub(crate) fn promote(config: &Config, record: Record) -> Result<(), StartError> {
     let Stage::Promoting { incarnation, age, failover, catch_up } = record.stage.clone() else {
         unreachable!("a promotion in the stage {:?}", record.stage)
@@ -360,8 +358,8 @@ pub(crate) fn promote(config: &Config, record: Record) -> Result<(), StartError>
         bootstrap::replay(config, &backend, &mut stored)?;
         let is_planned = stored.shared.cluster.get().lineage.successor() == Some(incarnation);
         let promoted = match is_planned || failover.is_some() {
-            true => stored.machine.promote(&member, incarnation, bump(age)),
-            false => stored.machine.promote_copy(&member, incarnation, bump(age)),
+            true => stored.machine.promote(&member, incarnation, revision_bump(age)),
+            false => stored.machine.promote_copy(&member, incarnation, revision_bump(age)),
         };
         promoted.map_err(StartError::Machine)?;
     }
@@ -370,7 +368,7 @@ pub(crate) fn promote(config: &Config, record: Record) -> Result<(), StartError>
     let (is_planned, first_revision) =
         (shared.cluster.get().lineage.is_continuous, shared.store.current_revision());
     let last_revision =
-        if is_planned { first_revision } else { first_revision.saturating_sub_unsigned(bump(age)) };
+        if is_planned { first_revision } else { first_revision.saturating_sub_unsigned(revision_bump(age)) };
     let parent = catch_up.and_then(|found| found.parent);
     let origin = Origin {
         parent: parent.map(|parent| Parent { revision: parent.revision.min(last_revision), ..parent }),

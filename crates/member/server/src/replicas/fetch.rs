@@ -11,7 +11,7 @@ use super::link;
 use crate::config::Config;
 use crate::{memory, spawn};
 
-/// Returns a complete and verified state.
+/// Downloads and converts a snapshot from the source at `url`, and returns the complete, verified state. `replica` has the request, and the replica's current revision.
 pub(super) async fn fetch(
     config: &Config,
     url: &str,
@@ -35,13 +35,13 @@ pub(super) async fn fetch(
         Ok(_) => delivery.finish().await,
         Err(_) => drop(delivery),
     }
-    // Also after a failure, so that its files are gone before the next attempt.
+    // The conversion is awaited after a failed download too, so that its files are gone before the next attempt.
     let converted = match converting {
         Some(converting) => converting.await.map_err(|error| Error::Disk(error.to_string()))?,
         None => Err(damaged("it is empty")),
     };
     match (downloaded, converted) {
-        // The download has ended because the conversion has.
+        // The download has failed only because the conversion did, so the conversion's error is the cause.
         (Err(Error::Disk(_)), Err(cause)) => Err(cause),
         (downloaded, converted) => Ok((downloaded?, converted?)),
     }

@@ -13,12 +13,12 @@ use bytes::Bytes;
 use clock::Backoff;
 use controllers::Latch;
 use controllers::waits::{self, Work};
-use datadir::{ReplicaStage as Stage, Rival};
-use engine::{Answer, Leadership, LogJob, RequestId};
+use datadir::{ReplicaStage as Stage, CompetingReplica};
+use engine::{ProposalResult, Leadership, LogJob, RequestId};
 use parking_lot::Mutex;
 use raft::{Entry, EntryKind, HardState, Index, Persist, PersistId, Proposal, Snapshot, Term};
 use replica::wire::{Call, Leases, Position, Request};
-use replica::{Error, Forwarded, Learned, ReplicaHost, Upstream};
+use replica::{Error, Forwarded, LearnedPeers, ReplicaHost, Upstream};
 use service::leases::LeaseError;
 use service::renewals::Renewed;
 use tokio::sync::watch;
@@ -32,43 +32,43 @@ use crate::spawn;
 /// The interval at which a replica updates its files, and checks for damage.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The interval at which a current replica notes that on disk. After a restart, its age may be too high by as much.
-const NOTE_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval at which a current replica saves the time at which it was current. After a restart, its reported age may be too high by this much.
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The state of a replica.
 pub(crate) struct Follower {
     pub(super) upstream: Upstream,
-    /// The last write that was given to the WAL, and the last durable one.
+    /// The ID of the last write that was queued for the WAL. `persisted` has the ID of the last durable write.
     written: AtomicU64,
     persisted: watch::Sender<u64>,
-    /// Held while inputs move to `upstream`, which keeps their order.
+    /// Held while inputs move from the engine's inbox to `upstream`, so that they stay in order.
     moving: Mutex<()>,
     /// Held during the steps of a promotion.
     pub(super) promoting: tokio::sync::Mutex<()>,
-    /// The incarnation that this replica follows. None once that has handed over.
+    /// The incarnation that this replica follows, or None once that incarnation has handed over.
     pub(super) incarnation: watch::Sender<Option<u64>>,
-    /// Held while an announcement of a promotion is handled. One arrives from several sides at once.
+    /// Held while another replica's announcement of its promotion is handled. The same announcement can arrive from several processes at once.
     pub(super) announcements: tokio::sync::Mutex<()>,
-    /// When this process last noted a rival, unless it has forgotten that one since. Held while the stored rival changes.
-    rival_noted_at: Mutex<Option<Duration>>,
+    /// When this process last recorded that another replica has announced its promotion, or None if that record has been deleted since. The lock is held while the record on disk changes.
+    announcement_recorded_at: Mutex<Option<Duration>>,
     /// The quota that applies after a promotion.
     pub(super) quota: apply::Quota,
-    /// The settings that apply then.
+    /// The settings that apply after a promotion, by flag.
     pub(super) as_member: BTreeMap<String, String>,
-    /// The backups that it writes then.
+    /// The backups that this process writes after a promotion.
     pub(super) backups: Option<Backups>,
-    /// Its machine was a member until the cluster moved.
+    /// Whether this machine was a member until its cluster handed over.
     pub(crate) was_member: bool,
-    /// The part of its report that [`super::standby::report`] sets.
+    /// The part of the replica's report to its source that [`super::standby::report`] sets.
     pub(super) condition: Mutex<Replica>,
     pub(super) stop: Latch,
 }
 
 impl Follower {
-    /// A replica whose last entry is `position`.
+    /// Creates the state of a replica whose last entry is at `position`.
     pub(crate) fn new(
         config: &Config,
-        (learned, was_member): (Learned, bool),
+        (learned, was_member): (LearnedPeers, bool),
         position: Position,
         (quota, as_member, backups): (apply::Quota, BTreeMap<String, String>, Option<Backups>),
     ) -> Follower {
@@ -90,7 +90,7 @@ impl Follower {
             promoting: tokio::sync::Mutex::new(()),
             incarnation: watch::Sender::new(None),
             announcements: tokio::sync::Mutex::new(()),
-            rival_noted_at: Mutex::new(Some(Duration::ZERO)),
+            announcement_recorded_at: Mutex::new(Some(Duration::ZERO)),
             quota,
             was_member,
             as_member,
@@ -100,33 +100,33 @@ impl Follower {
         }
     }
 
-    /// Waits until the present incarnation has handed over. This replica gets no more of its entries then.
+    /// Waits until the current incarnation has handed over. This replica then gets no more entries of that incarnation.
     pub(super) async fn handover(&self) {
         let mut changes = self.incarnation.subscribe();
         let present = *changes.borrow();
-        // The sender lives as long as `self`.
+        // The wait cannot fail, because the sender lives as long as `self`.
         let _ = changes.wait_for(|now| now.is_none() || *now != present).await;
     }
 
-    /// Notes on disk that another replica has announced its promotion.
-    pub(super) fn note_rival(&self, member: &Member, rival: &Rival) -> io::Result<()> {
-        let mut noted_at = self.rival_noted_at.lock();
-        *noted_at = Some(member.now());
-        Ok(member.config().dir().update(|state| state.peers.rival = Some(rival.clone()))?)
+    /// Records on disk that another replica has announced its promotion.
+    pub(super) fn record_announcement(&self, member: &Member, rival: &CompetingReplica) -> io::Result<()> {
+        let mut recorded_at = self.announcement_recorded_at.lock();
+        *recorded_at = Some(member.now());
+        Ok(member.config().dir().update(|state| state.peers.competing_replica = Some(rival.clone()))?)
     }
 
-    /// Forgets a rival from before the replica was last current. The cluster has outlived it, so it was only a copy.
-    fn forget_rival_before(&self, member: &Member, at: Duration) {
-        let mut noted_at = self.rival_noted_at.lock();
-        // After a failure, a promotion needs `--force` until a later call succeeds.
-        if noted_at.is_some_and(|noted_at| noted_at < at)
-            && member.config().dir().update(|state| state.peers.rival = None).is_ok()
+    /// Deletes the record of another replica's promotion if it is older than `at`, when this replica was last current. The cluster was still running after that promotion, so the promotion has only created a copy.
+    fn forget_announcement_before(&self, member: &Member, at: Duration) {
+        let mut recorded_at = self.announcement_recorded_at.lock();
+        // If the update fails, the record stays, and a promotion needs `--force` until a later call succeeds.
+        if recorded_at.is_some_and(|recorded_at| recorded_at < at)
+            && member.config().dir().update(|state| state.peers.competing_replica = None).is_ok()
         {
-            *noted_at = None;
+            *recorded_at = None;
         }
     }
 
-    /// Takes the inputs that a member would give to Raft.
+    /// Drains the engine's inbox, which a member would pass to Raft. Reads and proposals are forwarded to the source.
     pub(crate) fn take_inputs(&self, member: &Member) {
         let Some(this) = member.this().as_ref().map(Arc::downgrade) else { return };
         let _moving = self.moving.lock();
@@ -144,20 +144,20 @@ impl Follower {
         }
         for Proposal { id, kind, data, .. } in inputs.proposals {
             if kind != EntryKind::Normal || !self.upstream.can_forward(member.now()) {
-                member.engine().post_answer(RequestId(id), Answer::Failed(engine::Error::NoLeader));
+                member.engine().post_result(RequestId(id), ProposalResult::Failed(engine::Error::NoLeader));
                 continue;
             }
             let this = this.clone();
             self.upstream.write(Bytes::from_owner(data), move |forwarded| {
-                let answer = match forwarded {
+                let outcome = match forwarded {
                     Forwarded::Sent => return,
-                    Forwarded::NotSent => Answer::Postponed,
-                    Forwarded::Interrupted => Answer::Failed(engine::Error::TimeoutConnectionLost),
-                    Forwarded::Busy => Answer::Failed(engine::Error::TooManyRequests),
-                    Forwarded::TooLarge => Answer::Failed(engine::Error::RequestTooLarge),
+                    Forwarded::NotSent => ProposalResult::Postponed,
+                    Forwarded::Interrupted => ProposalResult::Failed(engine::Error::TimeoutConnectionLost),
+                    Forwarded::Busy => ProposalResult::Failed(engine::Error::TooManyRequests),
+                    Forwarded::TooLarge => ProposalResult::Failed(engine::Error::RequestTooLarge),
                 };
                 if let Some(member) = this.upgrade() {
-                    member.engine().post_answer(RequestId(id), answer);
+                    member.engine().post_result(RequestId(id), outcome);
                 }
             });
         }
@@ -175,18 +175,18 @@ impl Follower {
         let hard_state = Some(HardState { term, vote: None, commit });
         let persist = Persist { id: PersistId(id), hard_state, entries, snapshot, must_sync: true };
         member.engine().log_queue().push(LogJob::Persist(persist));
-        // The sender lives as long as `self`.
+        // The wait cannot fail, because the sender lives as long as `self`.
         let _ = self.persisted.subscribe().wait_for(|persisted| *persisted >= id).await;
     }
 
-    /// Has the source renew leases. None if it should be retried.
+    /// Forwards lease renewals to the source. Returns None if the request should be retried.
     pub(crate) async fn renew(&self, member: &Member, ids: &[i64]) -> Option<Vec<Renewed>> {
         let response =
             replica::call(member, &self.upstream, Call::Renew(Leases { ids: ids.to_vec() })).await.ok()?;
         (response.ttls.len() == ids.len()).then(|| response.ttls.into_iter().map(Renewed::from_ttl).collect())
     }
 
-    /// Asks the source for the remaining time of a lease. `Ok(None)` if it should be retried.
+    /// Requests the remaining time of a lease from the source. Returns `Ok(None)` if the request should be retried.
     pub(crate) async fn time_to_live(
         &self,
         member: &Member,
@@ -214,7 +214,7 @@ pub(crate) fn run(member: &Member, entries: Vec<Entry>) -> Result<(), String> {
     let follow = async {
         engine::commit(member, entries);
         member.drive();
-        // Clients must not read an older state than before the restart.
+        // The WAL is applied before clients are served, so that they never read an older state than before the restart.
         member.replication.feed.wait_for(upstream.position().index).await;
         member.phases.checked.set();
         replica::run(member, upstream).await;
@@ -236,36 +236,36 @@ pub(crate) fn run(member: &Member, entries: Vec<Entry>) -> Result<(), String> {
     ended
 }
 
-/// Notes what the replica needs after a restart: what it has learned, and when it was current. Ends with the damage, if there is some.
+/// Periodically saves what the replica needs after a restart: the URLs that it has learned, and the time at which it was current. Returns only if the data are damaged, with a description of the damage.
 async fn monitor(member: &Member, upstream: &Upstream) -> String {
-    let (mut noted, mut learned) = (None, upstream.learned());
+    let (mut saved, mut learned) = (None, upstream.learned());
     loop {
         controllers::sleep_until_aligned_tick(member, INTERVAL).await;
         if let Some(damage) = member.damage() {
             return damage;
         }
-        // Each of these is repeated after a failure.
+        // Errors in the following steps are ignored, because the next iteration repeats them.
         let _ = promotion::resume(member, of(member)).await;
         let (now, stored) = (upstream.learned(), upstream.learned());
         if now != learned && change_record(member, |record| record.learned = stored).await.is_ok() {
             learned = now;
         }
         let Some((at, member)) = upstream.current_at().zip(member.this()) else { continue };
-        let is_due = take_due_note(&mut noted, at, upstream.is_current(member.now()));
+        let is_due = is_save_due(&mut saved, at, upstream.is_current(member.now()));
         let update = move || {
-            of(&member).forget_rival_before(&member, at);
+            of(&member).forget_announcement_before(&member, at);
             let time = backup::unix_time().saturating_sub_unsigned(member.now().saturating_sub(at).as_secs());
             is_due.then(|| member.config().dir().write_current_at(Some(time)))
         };
-        // Without the note, the age is reported as older or as unknown.
+        // If the write fails, the replica's age after a restart is reported as too high, or as unknown.
         let _ = spawn::blocking(update).await;
     }
 }
 
-/// Whether `at` replaces the time that is `noted` on disk: rarely while the replica is current, and at once when that ends.
-fn take_due_note(noted: &mut Option<Duration>, at: Duration, is_current: bool) -> bool {
-    let is_recent = is_current && noted.is_some_and(|noted| at < noted + NOTE_INTERVAL);
-    !is_recent && noted.replace(at) != Some(at)
+/// Whether the time `at` must be saved now, in place of the saved time `saved`, which is then updated. A current replica saves rarely, and one that has just lost its source saves at once.
+fn is_save_due(saved: &mut Option<Duration>, at: Duration, is_current: bool) -> bool {
+    let is_recent = is_current && saved.is_some_and(|saved| at < saved + SAVE_INTERVAL);
+    !is_recent && saved.replace(at) != Some(at)
 }
 
 impl ReplicaHost for Member {
@@ -296,7 +296,7 @@ impl ReplicaHost for Member {
 
     async fn succeed(&self, succession: Succession) -> Result<(), Error> {
         let (follower, disk) = (of(self), |error: io::Error| Error::Disk(error.to_string()));
-        // This replica may have missed the handover, and its own promotion must release the lock.
+        // This replica may have missed the handover. Signaling it now cancels a promotion of this replica, which releases the lock below.
         follower.incarnation.send_replace(None);
         let _promoting = follower.promoting.lock().await;
         if self.replication.restart.is_set() {
@@ -339,11 +339,11 @@ impl ReplicaHost for Member {
         }
         self.leadership.set_stalled(leader == 0);
         super::gate_abandoned_keys(self);
-        if let Some(obstacle) = super::replica_obstacle(self).filter(|_| was_current && leader == 0) {
+        if let Some(obstacle) = super::replica_lag_reason(self).filter(|_| was_current && leader == 0) {
             tracing::warn!("{obstacle}");
         }
         if leader != 0 && self.phases.published.set() {
-            self.moments().catch_up(backup::unix_time());
+            self.time_index().catch_up(backup::unix_time());
         }
     }
 
@@ -368,11 +368,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_notes_once_a_minute_that_it_is_current_and_then_when_it_last_was() {
-        let mut noted = None;
+    fn a_replica_saves_its_freshness_each_minute_and_on_disconnection() {
+        let mut saved = None;
         // The source is lost after 150 seconds.
-        let is_due = |now: &u64| take_due_note(&mut noted, Duration::from_secs(150.min(*now)), *now < 155);
+        let is_due = |now: &u64| is_save_due(&mut saved, Duration::from_secs(150.min(*now)), *now < 155);
         assert_eq!(Vec::from_iter((1..1_000).filter(is_due)), [1, 61, 121, 155]);
-        assert_eq!(noted, Some(Duration::from_secs(150)));
+        assert_eq!(saved, Some(Duration::from_secs(150)));
     }
 }

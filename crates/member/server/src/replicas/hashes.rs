@@ -1,7 +1,6 @@
 //! Compares the data of a replica with the cluster's.
 //!
-//! The source of a replica may itself be damaged, so the reference is the hash on which a majority of the voters agrees. A member
-//! keeps the last one, and each replica hashes its own store at that revision. So any number of replicas costs the members little.
+//! The source of a replica may itself be damaged, so the reference is the hash on which a majority of the voters agrees. A member caches the last such hash, and each replica hashes its own store at that revision. So any number of replicas costs the members little.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +19,7 @@ use crate::member::Member;
 
 /// The interval of a replica's checks without `--corrupt-check-time`.
 const INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// The pause before a process that is behind or busy is asked again, and the number of such attempts.
+/// The pause before a request is repeated to a process that is behind or busy. `ATTEMPTS` limits the requests to a member.
 const PAUSE: Duration = Duration::from_millis(200);
 const ATTEMPTS: usize = 5;
 /// A check without a result is repeated after this time, plus ten times its duration.
@@ -29,54 +28,54 @@ const RETRY: Duration = Duration::from_secs(2);
 /// The last hash of the cluster that this member has obtained.
 #[derive(Default)]
 pub(crate) struct ClusterHash {
-    last: Mutex<Option<Agreed>>,
+    last: Mutex<Option<MajorityHash>>,
     turn: tokio::sync::Mutex<()>,
 }
 
 #[derive(Clone, Copy)]
-struct Agreed {
+struct MajorityHash {
     began: Duration,
     hash: HashKv,
     is_own: bool,
 }
 
 impl ClusterHash {
-    /// Whether a majority of the voters has other data than this member.
-    pub(super) fn is_outvoted(&self) -> bool {
+    /// Whether this member's data have diverged from those of a majority of the voters.
+    pub(super) fn is_diverged(&self) -> bool {
         self.last.lock().is_some_and(|last| !last.is_own)
     }
 
-    /// Notes that this process has new data.
+    /// Drops the cached hash, after this process has got new data.
     pub(crate) fn forget(&self) {
         *self.last.lock() = None;
     }
 }
 
-/// The revision to ask for. For a compacted one, only processes that have run the compaction have the hash from before it.
-fn asked_revision(revision: i64, compact_revision: i64) -> i64 {
+/// The revision at which to request a hash. If `revision` is the compacted revision, this is 0, which means the current one: at the compacted revision itself, only processes that have run the compaction return the hash from before it.
+fn revision_to_request(revision: i64, compact_revision: i64) -> i64 {
     if revision == compact_revision { 0 } else { revision }
 }
 
-/// The hash of the cluster, at most `age` old. The work goes on if the future is dropped.
+/// The hash on which a majority of the voters agrees, at most `age` old. The computation continues if the future is dropped.
 pub(super) async fn of_cluster(member: &Member, age: Duration) -> Result<Hash, Refusal> {
     let (since, member) =
         (member.now().saturating_sub(age), member.this().ok_or_else(|| unavailable("is stopping"))?);
-    let known = move |member: &Member| {
+    let cached = move |member: &Member| {
         let last = (*member.replication.cluster_hash.last.lock())?;
         (last.began >= since && last.hash.compact_revision == member.store().compact_revision())
             .then_some(last)
     };
-    let on = Arc::clone(&member);
+    let shared = Arc::clone(&member);
     let agreed = tokio::spawn(async move {
-        let state = &on.replication.cluster_hash;
+        let state = &shared.replication.cluster_hash;
         let _turn = state
             .turn
             .try_lock()
             .map_err(|_| Refusal::new(Reason::Busy, "is busy computing the hash of its data"))?;
-        if let Some(agreed) = known(&on) {
+        if let Some(agreed) = cached(&shared) {
             return Ok(agreed);
         }
-        let agreed = agree(&on)
+        let agreed = find_majority_hash(&shared)
             .await
             .map_err(|why| unavailable(format!("cannot determine the hash of the cluster's data: {why}")))?;
         *state.last.lock() = Some(agreed);
@@ -95,17 +94,17 @@ pub(super) async fn of_cluster(member: &Member, age: Duration) -> Result<Hash, R
     })
 }
 
-async fn agree(member: &Member) -> Result<Agreed, String> {
+async fn find_majority_hash(member: &Member) -> Result<MajorityHash, String> {
     let (began, cluster) = (member.now(), member.cluster());
     let own = member.hash_kv(0).await.map_err(|error| error.to_string())?;
     let limit = controllers::calls::hashes::time_limit(member) + 4 * (member.now() - began);
-    let (voters, revision) = (cluster.voters(), asked_revision(own.revision, own.compact_revision));
+    let (voters, revision) = (cluster.voters(), revision_to_request(own.revision, own.compact_revision));
     let mut requests = Vec::new();
     for id in &voters {
         requests.push(hash_of(member, &cluster.members[id], (own, revision), limit));
     }
     let hashes: Vec<HashKv> = join_all(requests).await.into_iter().flatten().collect();
-    // Afterwards this member has applied all that the others had when they responded.
+    // After this read round, this member has applied all that the others had when they responded.
     member.linearize().await.map_err(|error| error.to_string())?;
     let store = member.store();
     if store.compact_revision() != own.compact_revision
@@ -125,7 +124,7 @@ async fn agree(member: &Member) -> Result<Agreed, String> {
         );
         controllers::corruption::suspect(member);
     }
-    Ok(Agreed { began, hash, is_own })
+    Ok(MajorityHash { began, hash, is_own })
 }
 
 async fn hash_of(
@@ -162,7 +161,7 @@ async fn hash_of(
     None
 }
 
-/// The hash of a majority of the voters. It is ambiguous only if none of them knows better.
+/// The hash that a majority of the voters has returned. An unambiguous hash is preferred to an ambiguous one that agrees with it.
 fn majority(hashes: &[HashKv], voters: usize) -> Option<HashKv> {
     let has_majority =
         |hash: &&HashKv| 2 * hashes.iter().filter(|other| other.confirms(hash)).count() > voters;
@@ -171,11 +170,11 @@ fn majority(hashes: &[HashKv], voters: usize) -> Option<HashKv> {
 
 /// The result of a replica's check.
 pub(super) enum Comparison {
-    /// At this revision.
+    /// The data are equal at this revision.
     Equal(i64),
-    /// The replica has stopped serving, and fetches the data again.
+    /// The data differ. The replica has stopped serving, and fetches the data again.
     Differs,
-    /// For this reason.
+    /// The comparison has no result, for this reason.
     Unknown(String),
 }
 
@@ -196,7 +195,7 @@ pub(super) async fn monitor(member: &Member, upstream: &Upstream) {
 /// Compares the data of this replica with a hash of the cluster that is at most `age` old.
 pub(super) async fn compare(member: &Member, upstream: &Upstream, age: Duration) -> Comparison {
     let mut comparison = compare_once(member, upstream, age).await;
-    // A compaction between the two hashes spoils a comparison.
+    // A compaction between the two hashes leaves a comparison without a result, so it is tried once more.
     if matches!(comparison, Comparison::Unknown(_)) {
         sleep(PAUSE).await;
         comparison = compare_once(member, upstream, age).await;
@@ -244,7 +243,7 @@ async fn compare_once(member: &Member, upstream: &Upstream, age: Duration) -> Co
     let Hash { hash, revision, compact_revision, is_unambiguous, .. } = cluster;
     let agreed =
         HashKv { hash, revision, compact_revision, is_ambiguous: compact_revision > 0 && !is_unambiguous };
-    match member.hash_kv(asked_revision(revision, compact_revision)).await {
+    match member.hash_kv(revision_to_request(revision, compact_revision)).await {
         Ok(own) if own.confirms(&agreed) => Comparison::Equal(own.revision),
         Ok(own) if own.contradicts(&agreed) => Comparison::Differs,
         Ok(_) => {

@@ -10,15 +10,15 @@ use replica::wire::{self, PATH, Reason, Refusal, Request, Response};
 use replica::{Error, Link};
 
 use crate::config::Config;
-use crate::duty_host::PeerClient;
+use crate::controller_host::PeerClient;
 use crate::member::Member;
 
 pub(super) const CONTENT_TYPE: &str = "application/octet-stream";
 
-/// The header by which a member names the sender of a refused request in its log.
+/// The header with the sender's ID, which a member logs when it refuses a request.
 const FROM: http::HeaderName = http::HeaderName::from_static("x-server-from");
 
-/// How often a request is repeated on another connection, if a load balancer has led it to another source than its turn names.
+/// How often a request is repeated on another connection, if a load balancer has routed it to a different source than the one it is meant for.
 const REDIALS: usize = 32;
 
 const NO_FEED: &str = "cannot be a source: it runs etcd, or the URL is not a peer URL";
@@ -29,7 +29,7 @@ pub(super) fn of(config: &Config) -> PeerClient<'_> {
     PeerClient::of(config)
 }
 
-/// The error for a status that no request will get past.
+/// The error for an HTTP status that no retry can change.
 fn incompatibility(status: StatusCode) -> Option<Error> {
     let text = match status {
         StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => NO_FEED,
@@ -51,7 +51,7 @@ fn explain(error: &io::Error) -> String {
 }
 
 /// Whether one side of a TLS handshake has rejected the other's certificate. The HTTP client keeps only the text of such an error.
-fn is_about_certificates(error: &str) -> bool {
+fn is_certificate_error(error: &str) -> bool {
     let alert = error.split_once("received fatal alert: ").map_or("", |(_, alert)| alert);
     alert.contains("Certificate")
         || alert.starts_with("UnknownCA")
@@ -88,11 +88,11 @@ impl Link for PeerClient<'_> {
         let response = match sent {
             Ok(response) => response,
             Err(ClientError::TimedOut) => return Err(Error::TimedOut),
-            Err(ClientError::Io(error)) if is_about_certificates(&explain(&error)) => {
+            Err(ClientError::Io(error)) if is_certificate_error(&explain(&error)) => {
                 let text = format!("{NO_CREDENTIALS} that each side trusts ({})", explain(&error));
                 return Err(Error::Refused(Refusal::new(Reason::Incompatible, text)));
             }
-            // It has not proved the secret. Its response to an unsigned request shows why.
+            // The source has not proved that it knows the cluster secret. Its response to an unsigned request shows why.
             Err(ClientError::Io(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
                 let unsigned = controllers::Transport::send(
                     self,
@@ -111,7 +111,7 @@ impl Link for PeerClient<'_> {
                     .and_then(incompatibility)
                     .unwrap_or_else(|| Error::Failed(explain(&error))));
             }
-            // Errors of an open connection have no kind.
+            // An error with a specific kind comes from connecting. Errors of an open connection have the kind `Other`.
             Err(ClientError::Io(error)) if error.kind() != io::ErrorKind::Other => {
                 return Err(Error::Unreachable(explain(&error)));
             }

@@ -1,5 +1,6 @@
-//! `cairn replica promote`: the checks (`checks.rs`), the fence of a planned promotion ([`replica::fence`]), and a record on disk.
-//! The next start converts the directory (`directory.rs`), since a running pipeline cannot get a Raft.
+//! Runs `cairn replica promote` on a replica: the checks (`checks.rs`), the fence of a planned promotion ([`replica::fence`]), and a record of the decision on disk. The process then restarts, and that start converts the data directory (`directory.rs`), because Raft cannot be added to a running pipeline.
+//!
+//! A replica's *claim* is the incarnation that it has proposed in a handover. It is stored first, so that a restarted replica can recognize that the cluster has handed over to it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,7 +12,7 @@ use api::cairnpb::{PromoteReplicaResponse, Promotion, PromotionCheck};
 use apply::{ChangeFence, FenceAction, Lineage};
 use backup::Failover;
 use controllers::{AutoCompaction, IdentityHost as _};
-use datadir::{CatchUp, ReplicaStage as Stage, Rival};
+use datadir::{CatchUp, ReplicaStage as Stage, CompetingReplica};
 use futures_util::future::join_all;
 use replica::fence::{self, Claim, FenceError, FenceHost};
 use replica::wire::{Call, Reason, Refusal, Request};
@@ -27,7 +28,7 @@ use crate::config::Config;
 use crate::member::Member;
 use crate::spawn;
 
-/// Why a step was not taken.
+/// Why a step of a promotion has failed.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum PromotionError {
@@ -51,20 +52,20 @@ pub enum PromotionError {
     Fence(#[from] FenceError),
 }
 
-/// What the operator has said about an unplanned promotion.
+/// The operator's options for an unplanned promotion.
 #[derive(Clone, Copy)]
 pub struct PromotionChoices {
-    /// No other side and no newer write refuses it.
+    /// Promotes even if another cluster may accept writes, or newer writes cannot be fetched.
     pub force: bool,
-    /// It takes no newer writes.
+    /// Does not fetch the newer writes that have survived elsewhere.
     pub drop_writes: bool,
     /// Whether the promotion goes on if the backups cannot be read.
     pub ignore_unreadable_backups: bool,
-    /// What it means for the source.
+    /// Whether the promoted replica replaces the source cluster, or becomes an independent copy.
     pub intent: Intent,
 }
 
-/// Takes a step of a promotion. It runs to its end even if the caller goes away. [`Action::Get`] runs the checks of `dry_run`.
+/// Runs a step of a promotion, to its end even if the caller disconnects. [`Action::Get`] changes nothing, and runs the checks of the step `dry_run`.
 ///
 /// # Errors
 /// The message names the state that the cluster is in.
@@ -81,7 +82,7 @@ pub async fn promote(
     Ok(PromoteReplicaResponse { header, name, promotion, has_changed, checks })
 }
 
-/// Not `async`, so that the steps are compiled only here, and not in the crate that awaits them.
+/// This function is not `async`, so that the steps are compiled only here, and not again in the crate that awaits them.
 fn spawn_step(
     member: Arc<Member>,
     action: Action,
@@ -104,7 +105,7 @@ async fn report(
     let Some(follower) = &member.replication.follower else {
         return if dry_run == Action::Planned { Err(PromotionError::NotReplica) } else { Ok(Vec::new()) };
     };
-    // A promotion follows, which must not be overtaken by a revert that has ended before it.
+    // A promotion usually follows this request. The read round applies any revert that has already finished, which would otherwise void that promotion.
     if follower.upstream.is_current(member.now()) {
         let _ = timeout(member.config().duties.peer_timeout(), member.linearize()).await;
     }
@@ -134,7 +135,7 @@ async fn check_unplanned(
     (checks, Some(catch_up))
 }
 
-/// Returns whether anything has changed, and the checks that have run.
+/// Runs a step. Returns whether anything has changed, and the checks that have run.
 async fn take_step(
     member: &Member,
     action: Action,
@@ -158,7 +159,7 @@ async fn take_step(
         PromotionError::Refused(format!("this replica cannot update its data directory: {error}"))
     };
     let Some(claim) = claim(member).map_err(unwritable)? else {
-        // An earlier request has taken the last step.
+        // An earlier request has already decided the promotion.
         return Ok((false, Vec::new()));
     };
     if finish(member, claim).await.map_err(FenceError::Disk)? {
@@ -173,25 +174,25 @@ async fn take_step(
         {
             choices.intent = Intent::Copy;
         }
-        let (checks, catch_up) = passed(check_unplanned(member, follower, choices).await)?;
-        // Without a quorum at the source, only the operator can tell a disaster from a drill.
+        let (checks, catch_up) = refuse_if_failed(check_unplanned(member, follower, choices).await)?;
+        // If the source has no quorum, only the operator knows whether this is a disaster or an exercise.
         if choices.intent == Intent::Unstated {
             return Err(PromotionError::IntentNeeded);
         }
         let is_failover = choices.intent == Intent::Failover;
         let (incarnation, promoted) =
             (member.cluster().lineage.incarnation, Some(member.config().duties.name.clone()));
-        let notice = Request { incarnation, replica: member.id(), promoted, ..Request::default() };
-        // A copy must not keep other replicas from a failover.
+        let announcement = Request { incarnation, replica: member.id(), promoted, ..Request::default() };
+        // Only a failover is announced, because a copy must not keep other replicas from a failover.
         if is_failover
-            && let Some(objection) = announce(member, follower, &notice).await.filter(|_| !choices.force)
+            && let Some(objection) = announce(member, follower, &announcement).await.filter(|_| !choices.force)
         {
             return Err(PromotionError::Refused(checks::two_sides(&objection)));
         }
         let successor = random_id();
         let failover =
             Failover { predecessor: incarnation, at: member.unix_millis(), successor: Some(successor) };
-        decide(member, successor, checks::age(member, follower), is_failover.then_some(failover), catch_up)
+        commit_promotion(member, successor, checks::age(member, follower), is_failover.then_some(failover), catch_up)
             .await
             .map_err(unwritable)?;
         return Ok((true, checks));
@@ -199,26 +200,25 @@ async fn take_step(
     fence::own_fence(member, claim)?;
     let overtaken = async {
         follower.handover().await;
-        // A check that has found different data must get to restart this replica.
+        // A hash check has found different data, and is restarting this replica. This step must not finish first.
         if member.replication.closing.is_set() {
             std::future::pending::<()>().await;
         }
         fence::own_fence(member, claim)?;
-        // The request of an earlier attempt may have arrived only now.
+        // The handover may be this replica's own, if the request of an earlier attempt has arrived only now.
         fence::granted(&member.applied_lineage(), claim).ok_or(FenceError::Overtaken)?;
         Ok::<_, PromotionError>((true, Vec::new()))
     };
     let (was_fenced, checks) = clock::race(overtaken, raise_fence(member, follower, &lineage, claim)).await?;
     if action == Action::Planned {
-        decide(member, fence::hand_over(member, claim).await?, 0, None, None)
+        commit_promotion(member, fence::hand_over(member, claim).await?, 0, None, None)
             .await
             .map_err(FenceError::Disk)?;
     }
     Ok((!was_fenced || action == Action::Planned, checks))
 }
 
-/// Returns whether the fence was raised already, and the checks that have run. `lineage` is from before any wait, so that every
-/// revert since then voids this promotion.
+/// Runs the checks and fences the cluster. Returns whether the fence was raised already, and the checks that have run. `lineage` must have been read before any wait, so that every revert since then voids this promotion.
 async fn raise_fence(
     member: &Member,
     follower: &Follower,
@@ -229,7 +229,7 @@ async fn raise_fence(
     if fence::own_fence(member, claim)?.is_some() {
         return Ok((true, Vec::new()));
     }
-    let (checks, members) = passed(checks::run(member, follower, Plan::Planned).await)?;
+    let (checks, members) = refuse_if_failed(checks::run(member, follower, Plan::Planned).await)?;
     if member.cluster().lineage.incarnation != lineage.incarnation {
         return Err(FenceError::Overtaken.into());
     }
@@ -237,7 +237,7 @@ async fn raise_fence(
     Ok((false, checks))
 }
 
-fn passed<T>((checks, found): (Vec<PromotionCheck>, T)) -> Result<(Vec<PromotionCheck>, T), PromotionError> {
+fn refuse_if_failed<T>((checks, found): (Vec<PromotionCheck>, T)) -> Result<(Vec<PromotionCheck>, T), PromotionError> {
     let failed = checks.iter().filter(|check| check.verdict() == Verdict::Failed);
     match failed.map(|check| check.text.as_str()).collect::<Vec<_>>().join(". Also, ") {
         text if text.is_empty() => Ok((checks, found)),
@@ -245,7 +245,7 @@ fn passed<T>((checks, found): (Vec<PromotionCheck>, T)) -> Result<(Vec<Promotion
     }
 }
 
-/// The claim on this replica's disk. None if it is being promoted already.
+/// Reads this replica's claim from disk. Returns None if its promotion is already decided.
 fn claim(member: &Member) -> io::Result<Option<Claim>> {
     Ok(match super::read_record(member)?.stage {
         Stage::Fetched => Some(None),
@@ -254,8 +254,8 @@ fn claim(member: &Member) -> io::Result<Option<Claim>> {
     })
 }
 
-/// Takes the last step of a promotion.
-async fn decide(
+/// Records on disk that this replica is being promoted, and requests the restart that converts it. This is the point of no return.
+async fn commit_promotion(
     member: &Member,
     incarnation: u64,
     age: i64,
@@ -270,13 +270,13 @@ async fn decide(
     Ok(())
 }
 
-/// Takes the last step if the cluster has handed over to this replica.
+/// Decides the promotion if the cluster has handed over to this replica. Returns whether it has.
 async fn finish(member: &Member, claim: Claim) -> io::Result<bool> {
     let Some(incarnation) = fence::granted(&member.cluster().lineage, claim) else { return Ok(false) };
-    decide(member, incarnation, 0, None, None).await.map(|()| true)
+    commit_promotion(member, incarnation, 0, None, None).await.map(|()| true)
 }
 
-/// Finishes a promotion that was interrupted after the handover, since no side serves until then.
+/// Finishes a promotion that was interrupted after the handover, because neither the old nor the new cluster serves until then.
 pub(super) async fn resume(member: &Member, follower: &Follower) -> io::Result<()> {
     if member.cluster().lineage.successor().is_some()
         && let Ok(_promoting) = follower.promoting.try_lock()
@@ -287,7 +287,7 @@ pub(super) async fn resume(member: &Member, follower: &Follower) -> io::Result<(
     Ok(())
 }
 
-/// The settings whose change by a promotion clients or operators would notice, by flag.
+/// The settings that clients or operators would notice if a promotion changed them, by flag.
 pub(crate) fn settings(config: &Config) -> BTreeMap<String, String> {
     let tokens = match config.auth_token {
         AuthToken::Simple => "simple",
@@ -329,7 +329,7 @@ impl FenceHost for Member {
 
     async fn change_fence(&self, change: ChangeFence) -> Result<(), String> {
         let hands_over = change.action == i32::from(FenceAction::HandOver);
-        // The first handover decides, and the entry of a later one may never arrive here.
+        // Any handover completes the wait: only the first one counts, and the entry of a later one may never reach this replica.
         let decided = async {
             match &self.replication.follower {
                 Some(follower) if hands_over => follower.handover().await,
@@ -353,24 +353,24 @@ impl FenceHost for Member {
     }
 }
 
-/// Announces an unplanned promotion to the sources and the siblings, which may not know this replica. Returns an objection, if any.
-async fn announce(member: &Member, follower: &Follower, notice: &Request) -> Option<String> {
-    let (sources, siblings) = (&member.config().replica_of, follower.upstream.siblings());
+/// Announces an unplanned promotion to the sources and to the other replicas, which may not know this replica. Returns the first objection, if there is one.
+async fn announce(member: &Member, follower: &Follower, announcement: &Request) -> Option<String> {
+    let (sources, other_replicas) = (&member.config().replica_of, follower.upstream.other_replicas());
     let mut sent = Vec::new();
-    for url in sources.iter().chain(&siblings) {
+    for url in sources.iter().chain(&other_replicas) {
         sent.push(member.send(
             url,
-            Request { hops: u32::from(siblings.contains(url)), ..notice.clone() },
+            Request { hops: u32::from(other_replicas.contains(url)), ..announcement.clone() },
             SEARCH,
         ));
     }
     let responses = join_all(sent).await;
-    let mut refusals = sources.iter().chain(&siblings).zip(responses);
+    let mut refusals = sources.iter().chain(&other_replicas).zip(responses);
     refusals.find_map(|(url, response)| Some(format!("{url} {}", response.ok()?.refusal?.text)))
 }
 
-/// Notes the announcement of another replica, if `request` is one, and passes it on. A replica agrees to one in each incarnation.
-pub(super) async fn note_rival(member: &Arc<Member>, request: &Request) -> Result<(), Refusal> {
+/// If `request` announces another replica's promotion, records it and passes it on. A replica agrees to only one promotion in each incarnation.
+pub(super) async fn record_announcement(member: &Arc<Member>, request: &Request) -> Result<(), Refusal> {
     let (Some(name), Some(follower)) = (&request.promoted, &member.replication.follower) else {
         return Ok(());
     };
@@ -382,7 +382,7 @@ pub(super) async fn note_rival(member: &Arc<Member>, request: &Request) -> Resul
     let promoting = follower.promoting.try_lock().ok().filter(|_| !member.replication.restart.is_set());
     let _promoting =
         promoting.ok_or_else(|| objection("is a replica that is being promoted too".to_owned()))?;
-    let stored = member.config().dir().state().ok().and_then(|state| state.peers.rival);
+    let stored = member.config().dir().state().ok().and_then(|state| state.peers.competing_replica);
     match stored.filter(|rival| rival.incarnation == request.incarnation) {
         Some(rival) if rival.id == request.replica => return Ok(()),
         Some(rival) => {
@@ -393,12 +393,12 @@ pub(super) async fn note_rival(member: &Arc<Member>, request: &Request) -> Resul
         }
         None => {}
     }
-    let (on, rival) = (
+    let (shared, rival) = (
         Arc::clone(member),
-        Rival { incarnation: request.incarnation, id: request.replica, name: name.clone() },
+        CompetingReplica { incarnation: request.incarnation, id: request.replica, name: name.clone() },
     );
-    // A full disk here must not stand in the way of the promotion.
-    if let Ok(Err(error)) = spawn::blocking(move || follower::of(&on).note_rival(&on, &rival)).await {
+    // A failed write is only logged, because a full disk here must not block the other replica's promotion.
+    if let Ok(Err(error)) = spawn::blocking(move || follower::of(&shared).record_announcement(&shared, &rival)).await {
         tracing::warn!(
             %error,
             replica = name,
@@ -406,15 +406,15 @@ pub(super) async fn note_rival(member: &Arc<Member>, request: &Request) -> Resul
              two clusters would accept writes"
         );
     }
-    // The announcement of a sibling ends here, or it could go round in a circle.
+    // `hops` is 0 if the sender has addressed this replica as its source. Only then is the announcement passed on, or it could circle forever.
     if request.hops == 0 {
-        let (on, notice) = (Arc::clone(member), request.clone());
-        tokio::spawn(async move { announce(&on, follower::of(&on), &notice).await });
+        let (shared, announcement) = (Arc::clone(member), request.clone());
+        tokio::spawn(async move { announce(&shared, follower::of(&shared), &announcement).await });
     }
     Ok(())
 }
 
-/// Whether all members have shown that they know fences. Without that, no promotion raises one, and a change would stop them.
+/// Whether all members have confirmed that they understand fences. Otherwise no promotion can have raised one, and an entry that changes the fence would stop those members.
 async fn can_be_fenced(member: &Member) -> Result<bool, FenceError> {
     if member.cluster().lineage.incarnation == 0 {
         return Ok(false);

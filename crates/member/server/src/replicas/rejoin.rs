@@ -1,4 +1,6 @@
-//! Makes a replica a member once the cluster has come to the machines of its `--join`.
+//! Turns a replica into a member, once the cluster has moved to the machines that the replica's `--join` lists.
+//!
+//! The check uses *greetings*: empty requests, to which a member or replica responds with its identity.
 
 use std::io;
 use std::time::Duration;
@@ -12,17 +14,17 @@ use super::{change_record, directory};
 use crate::member::Member;
 use crate::spawn;
 
-/// The time limit of a greeting of the machines of `--join`, and its interval while the members stay the same.
-const GREETING: Duration = Duration::from_secs(2);
+/// The timeout of a greeting to the machines of `--join`. `GREETING_INTERVAL` is the time between greetings while the member list stays the same.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 const GREETING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Restarts the replica as one that joins, once its `--join` leads to itself and to a member. Never returns.
+/// Restarts the replica so that it joins the cluster, once the addresses of `--join` lead both to this process and to a member. Never returns.
 pub(super) async fn monitor(member: &Member) {
     let follower = follower::of(member);
     let is_unknown = super::read_record(member).is_ok_and(|record| record.first_incarnation.is_none());
     if is_unknown && !member.config().duties.join.is_empty() {
         let incarnation = member.cluster().lineage.incarnation;
-        // After a failure it stays a replica until its flags change.
+        // If the write fails, the process stays a replica until its flags change.
         let _ = change_record(member, move |record| record.first_incarnation = Some(incarnation)).await;
     }
     let mut greeted: Option<(Duration, Vec<String>)> = None;
@@ -51,8 +53,7 @@ pub(super) async fn monitor(member: &Member) {
     std::future::pending().await
 }
 
-/// Whether the operator has started it with `--replica-of` beside the present members. Otherwise that flag is left from before a move,
-/// or from before this machine was a member and lost its disk.
+/// Whether the operator has deliberately started this process with `--replica-of`, beside the current members. Otherwise that flag is left over from before the cluster moved, or from before this machine was a member and lost its disk.
 fn is_meant_as_replica(member: &Member) -> bool {
     let config = member.config();
     let Ok(record) = super::read_record(member) else { return true };
@@ -62,10 +63,9 @@ fn is_meant_as_replica(member: &Member) -> bool {
     !(config.replica_of.is_empty() || record.was_member || has_moved || has_place)
 }
 
-/// Whether this process and a member respond at the addresses of `--join`, which need not be spelled as their peer URLs are. A
-/// standby with the settings of its members names only them.
+/// Whether both this process and a member respond at the addresses of `--join`. They are greeted, because these addresses may be spelled differently from the peer URLs. A standby that shares the members' settings lists only the members, and so does not join.
 async fn is_among_its_machines(member: &Member) -> bool {
-    let greet = |url| member.send(url, Request::default(), GREETING);
+    let greet = |url| member.send(url, Request::default(), GREETING_TIMEOUT);
     let responses = join_all(member.config().duties.join.iter().map(String::as_str).map(greet)).await;
     let cluster = member.cluster();
     let sources = responses.iter().flatten().map(|response| &response.source);
@@ -74,7 +74,7 @@ async fn is_among_its_machines(member: &Member) -> bool {
         && ours.any(|source| cluster.members.contains_key(&source.id))
 }
 
-/// Removes both reasons for which the next start would follow.
+/// Clears the two reasons for which the next start would run as a replica: `--replica-of`, and the record of a former member.
 async fn record_join(member: &Member) -> io::Result<()> {
     let this = member.this().ok_or(io::ErrorKind::Interrupted)?;
     spawn::blocking(move || directory::keep_former_sources(this.config())).await??;

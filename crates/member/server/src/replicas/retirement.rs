@@ -1,4 +1,4 @@
-//! Makes a member that has handed over a replica of its successor, with the data that it has.
+//! After a handover, turns a member of the old cluster into a replica of the *successor*, which is the promoted replica. The member keeps its data.
 //!
 //! Until the successor serves, the member stays in its fenced cluster with its client ports closed. So the promoted replica can
 //! always learn of the handover, also after a crash. A member that has missed the handover finds no leader any more, and learns
@@ -17,19 +17,19 @@ use crate::spawn;
 /// The interval at which a member checks whether it has a leader.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Never returns.
+/// Searches for a successor while the cluster has handed over or has no leader. Once a successor serves, requests a restart as its replica. Never returns.
 pub(crate) async fn follow_successor(member: &Member) {
     let source = loop {
         let lineage = member.cluster().lineage.clone();
         let has_handed_over = lineage.successor().is_some();
-        let is_in_doubt = || member.cluster().lineage.incarnation != 0 && member.raft().leader() == 0;
-        let was_in_doubt = is_in_doubt();
+        let is_leaderless = || member.cluster().lineage.incarnation != 0 && member.raft().leader() == 0;
+        let was_leaderless = is_leaderless();
         let changed = async {
             if has_handed_over {
                 return std::future::pending().await;
             }
             let leadership_changed = async {
-                while is_in_doubt() == was_in_doubt {
+                while is_leaderless() == was_leaderless {
                     controllers::sleep_until_aligned_tick(member, INTERVAL).await;
                 }
             };
@@ -38,7 +38,7 @@ pub(crate) async fn follow_successor(member: &Member) {
         let mut urls = lineage.fence.map(|fence| fence.peer_urls).unwrap_or_default();
         urls.extend(replica::ReplicaHost::member_urls(member));
         let urls: Vec<Arc<str>> =
-            urls.into_iter().filter(|_| has_handed_over || was_in_doubt).map(Arc::from).collect();
+            urls.into_iter().filter(|_| has_handed_over || was_leaderless).map(Arc::from).collect();
         tokio::select! {
             source = replica::find_successor(member, &urls, |_, _| {}) => break source,
             () = changed => {}

@@ -1,4 +1,4 @@
-//! This process as the source of replicas.
+//! Serves the requests of replicas, with this member or replica as their source.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,14 +6,14 @@ use std::time::Duration;
 use api::etcdserverpb::AlarmType;
 use apply::Lineage;
 use bytes::Bytes;
-use controllers::capabilities::{Capability, Obstacle, require_all};
+use controllers::capabilities::{Capability, CapabilityError, require_all};
 use engine::{Error, MAX_GAP};
 use go_compat::page::{error, not_allowed, reply};
 use http::{Method, StatusCode};
 use prost::Message as _;
 use raft::{Entry, EntryKind, Index, Term};
 use replica::wire::{
-    self, Call, Commands, Leases, NextPiece, Piece, Reason, Refusal, Request, Response, Survey,
+    self, Call, Commands, Leases, NextPiece, Piece, Reason, Refusal, Request, Response, ReplicaCheck,
 };
 use replica::{Feed, Link as _, Upstream};
 use service::leases::{LeaseError, leaders_time_to_live};
@@ -24,13 +24,13 @@ use super::link::CONTENT_TYPE;
 use crate::member::Member;
 use crate::spawn;
 
-/// Longer responses are compressed on a thread that serves no clients.
+/// The size from which a response is compressed on a thread that serves no clients.
 const SHORT: usize = 16 << 10;
-/// How long a request is held for a leader or for a hash. The replica then repeats it.
+/// How long a request waits for a leader or for a hash. After that it is refused, and the replica repeats it.
 const WAIT: Duration = Duration::from_secs(1);
 
 /// Responds to a request at [`wire::PATH`].
-pub(crate) async fn answer(member: &Arc<Member>, request: &http::Request<Bytes>) -> http::Response<Bytes> {
+pub(crate) async fn respond(member: &Arc<Member>, request: &http::Request<Bytes>) -> http::Response<Bytes> {
     if request.method() != Method::POST {
         return not_allowed(&Method::POST);
     }
@@ -43,7 +43,7 @@ pub(crate) async fn answer(member: &Arc<Member>, request: &http::Request<Bytes>)
     }
     let refusal = match request.call {
         Some(_) => None,
-        None => super::promotion::note_rival(member, &request).await.err(),
+        None => super::promotion::record_announcement(member, &request).await.err(),
     };
     let refuse = |refusal| Response {
         source: replica::describe(&**member),
@@ -53,7 +53,7 @@ pub(crate) async fn answer(member: &Arc<Member>, request: &http::Request<Bytes>)
     let encoding = &member.replication.encoding;
     let encoding = &encoding[request.replica as usize % encoding.len()];
     let is_held = matches!(request.call, Some(Call::Feed(_)));
-    let newcomer = newcomer(member, &request);
+    let new_replica = new_replica(member, &request);
     let response = match refusal {
         Some(refusal) => refuse(refusal),
         None => tokio::select! {
@@ -61,7 +61,7 @@ pub(crate) async fn answer(member: &Arc<Member>, request: &http::Request<Bytes>)
             () = member.replication.leaving.wait(), if is_held => refuse(unavailable("is stopping")),
         },
     };
-    if let Some((id, name)) = newcomer.filter(|(id, _)| member.replication.feed.has_follower(*id)) {
+    if let Some((id, name)) = new_replica.filter(|(id, _)| member.replication.feed.has_follower(*id)) {
         tracing::info!(
             "replica-id" = format!("{id:x}"),
             name,
@@ -83,8 +83,8 @@ pub(crate) async fn answer(member: &Arc<Member>, request: &http::Request<Bytes>)
     }
 }
 
-/// The ID and the name of a replica that asks for data, and is no follower yet.
-fn newcomer(member: &Member, request: &Request) -> Option<(u64, String)> {
+/// The ID and the name of a replica that requests data, if it does not follow this process yet.
+fn new_replica(member: &Member, request: &Request) -> Option<(u64, String)> {
     let report = match &request.call {
         Some(Call::Feed(reports)) => reports.replicas.first(),
         Some(Call::Snapshot(_)) => request.report.as_ref(),
@@ -98,9 +98,9 @@ pub(super) fn unavailable(text: impl Into<String>) -> Refusal {
     Refusal::new(Reason::Unavailable, text)
 }
 
-/// Why this process must not be a source at the moment.
+/// The reason why this process must not be a source right now, if there is one.
 fn obstacle(member: &Member) -> Option<Refusal> {
-    // Until then a member may not have applied the entry that begins its incarnation.
+    // Before it is published, a member may not have applied the entry that begins its incarnation.
     let phase =
         if member.replication.is_replica() { &member.phases.checked } else { &member.phases.published };
     if !phase.is_set() {
@@ -111,9 +111,9 @@ fn obstacle(member: &Member) -> Option<Refusal> {
     }
     let is_corrupt =
         member.alarms().get(AlarmType::Corrupt.into()).any(|alarm| alarm.member_id == member.id());
-    let is_outvoted = member.replication.cluster_hash.is_outvoted()
-        || !controllers::corruption::standing(member).permits(datadir::Action::Serve);
-    (is_corrupt || is_outvoted || member.damage().is_some()).then(|| unavailable("has damaged data"))
+    let is_diverged = member.replication.cluster_hash.is_diverged()
+        || !controllers::corruption::consistency_status(member).permits(datadir::Action::Serve);
+    (is_corrupt || is_diverged || member.damage().is_some()).then(|| unavailable("has damaged data"))
 }
 
 impl replica::Host for Member {
@@ -197,9 +197,9 @@ impl replica::Host for Member {
             Call::CheckMembers(()) => {
                 self.linearize().await.map_err(no_leader)?;
                 let members = require_all(self, Capability::Fence).await.map_err(|obstacle| match obstacle {
-                    Obstacle::TooOld(name) => too_old(&name, "does not support planned promotions"),
-                    Obstacle::OtherIncarnation(name) => lost_track(&name),
-                    Obstacle::Silent(name) => unavailable(format!(
+                    CapabilityError::RunsEtcd(name) => runs_etcd(&name, "does not support planned promotions"),
+                    CapabilityError::OtherIncarnation(name) => lost_fence_state(&name),
+                    CapabilityError::Silent(name) => unavailable(format!(
                         "cannot verify that member {name} supports a planned promotion: that member does not \
                          respond, or lacks the cluster secret. Start it with the secret, or remove it from \
                          the cluster"
@@ -213,12 +213,12 @@ impl replica::Host for Member {
                     hash.map_err(|_| Refusal::new(Reason::Busy, "is busy computing the hash of its data"))??;
                 Ok(Response { hash: Some(hash), ..nothing })
             }
-            Call::Survey(url) => {
+            Call::ReplicaCheck(url) => {
                 let limit = self.config().duties.peer_timeout();
                 let reached =
                     self.send(&url, Request::default(), limit).await.map_or(0, |response| response.source.id);
                 Ok(Response {
-                    survey: Some(Survey { reached, settings: super::promotion::settings(self.config()) }),
+                    replica_check: Some(ReplicaCheck { reached, settings: super::promotion::settings(self.config()) }),
                     ..nothing
                 })
             }
@@ -233,13 +233,13 @@ fn no_leader(error: Error) -> Refusal {
     unavailable(format!("cannot reach a quorum: {error}"))
 }
 
-fn too_old(name: &str, consequence: &str) -> Refusal {
+fn runs_etcd(name: &str, consequence: &str) -> Refusal {
     let text =
         format!("has a member {name} that runs etcd, and {consequence}. Switch that member to Cairn first");
     Refusal::new(Reason::Incompatible, text)
 }
 
-fn lost_track(name: &str) -> Refusal {
+fn lost_fence_state(name: &str) -> Refusal {
     let text = format!(
         "has a member {name} that might not stop accepting writes for a planned promotion, because it lost \
          the state for that while it ran etcd. Replace that member first"
@@ -247,7 +247,7 @@ fn lost_track(name: &str) -> Refusal {
     Refusal::new(Reason::Incompatible, text)
 }
 
-/// Proposes the commands of a replica's clients. Returns the places of those that are too large.
+/// Proposes the commands of a replica's clients. Returns the indexes of the commands that are too large.
 fn propose(member: &Member, commands: Vec<Bytes>) -> Result<Vec<u32>, Refusal> {
     let busy = || Refusal::new(Reason::Busy, "has too many requests");
     if member.raft().committed().saturating_sub(member.raft().applied()) > MAX_GAP {
@@ -276,19 +276,19 @@ fn propose(member: &Member, commands: Vec<Bytes>) -> Result<Vec<u32>, Refusal> {
     Ok(too_large)
 }
 
-/// Gives the cluster an incarnation, for its first replica.
+/// Gives the cluster its first incarnation, which it needs once it has a replica.
 async fn begin_incarnation(member: &Member) -> Result<(), Refusal> {
     member.linearize().await.map_err(no_leader)?;
     if member.cluster().lineage.incarnation != 0 {
         return Ok(());
     }
     require_all(member, Capability::Incarnation).await.map_err(|obstacle| match obstacle {
-        Obstacle::TooOld(name) => too_old(&name, "does not support replicas"),
-        Obstacle::OtherIncarnation(name) => unavailable(format!(
+        CapabilityError::RunsEtcd(name) => runs_etcd(&name, "does not support replicas"),
+        CapabilityError::OtherIncarnation(name) => unavailable(format!(
             "cannot serve replicas: it lacks the ID by which replicas recognize this cluster, although \
              member {name} has that ID. Use that member as the source"
         )),
-        Obstacle::Silent(_) => {
+        CapabilityError::Silent(_) => {
             unavailable(format!("cannot prepare the cluster for its first replica: {obstacle}"))
         }
     })?;

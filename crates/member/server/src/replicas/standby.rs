@@ -1,12 +1,11 @@
-//! The problems that a replica reports to its source. They travel with its lag, so `status` has them from any member, without a
-//! connection to the replica.
+//! The problems that a replica reports to its source. They are sent together with its lag, so `cairn status` gets them from any member, without a connection to the replica.
 //!
-//! A *standby* is a replica that could be promoted, since other machines can use its peer URL.
+//! A replica counts as a *standby* if other machines can use its peer URL, since it could then be promoted. Any other replica is a *read replica*.
 
 use api::cairnpb::{Problem, Replica};
 use api::problems::{Kind, Severity};
 use apply::Cluster;
-use controllers::DutySettings;
+use controllers::ControllerSettings;
 
 use super::checks::is_local;
 use crate::member::Member;
@@ -16,7 +15,7 @@ pub fn report(member: &Member, mut problems: Vec<Problem>, revoked: Option<u64>)
     let Some(follower) = &member.replication.follower else { return };
     let is_standby = is_standby(&member.config().duties, &member.cluster());
     for problem in &mut problems {
-        // The cluster loses no safeguard with a read replica, and any replica may have a cheap or temporary disk.
+        // These problems are only warnings: the cluster's safety does not depend on a read replica, and any replica may have a cheap or temporary disk.
         if !is_standby || problem.is(Kind::DiskSlow) || problem.is(Kind::NoVolume) {
             Severity::Warning.name().clone_into(&mut problem.severity);
         }
@@ -24,11 +23,11 @@ pub fn report(member: &Member, mut problems: Vec<Problem>, revoked: Option<u64>)
     *follower.condition.lock() = Replica { problems, revoked, is_standby, ..Replica::default() };
 }
 
-/// A text for each setting that makes this standby unusable.
+/// A message for each setting that makes this standby unusable.
 pub fn mistakes(member: &Member) -> Vec<String> {
     let cluster = member.cluster();
     let is_current = member.replication.upstream().is_some_and(|upstream| upstream.is_current(member.now()));
-    // A former member is in its own member list until it has caught up with the move.
+    // The settings are compared only on a current replica, because a former member finds itself in its member list until it has caught up with the handover.
     match is_current && cluster.lineage.fence.is_none() {
         true => compare(&member.config().duties, &cluster),
         false => Vec::new(),
@@ -39,26 +38,26 @@ fn are_local(urls: &[String]) -> bool {
     urls.iter().all(|url| is_local(url))
 }
 
-fn is_standby(own: &DutySettings, cluster: &Cluster) -> bool {
+fn is_standby(own: &ControllerSettings, cluster: &Cluster) -> bool {
     let is_one_machine =
         are_local(&own.client_urls) && cluster.members.values().all(|one| are_local(&one.peer_urls));
     !are_local(&own.peer_urls) || is_one_machine
 }
 
-fn compare(own: &DutySettings, cluster: &Cluster) -> Vec<String> {
+fn compare(own: &ControllerSettings, cluster: &Cluster) -> Vec<String> {
     if !is_standby(own, cluster) {
         return Vec::new();
     }
-    // The default URLs mean another process on each machine.
-    let meet = |some: &[String], others: &[String]| {
+    // URLs with `localhost`, such as the defaults, do not clash: they lead to a different process on each machine.
+    let overlap = |some: &[String], others: &[String]| {
         some.iter().any(|url| others.contains(url) && !url.contains("//localhost:"))
     };
     let members = || cluster.members.values();
-    // A URL that all members or several have may be that of a load balancer.
-    let owners = Vec::from_iter(members().filter(|one| meet(&one.client_urls, &own.client_urls)));
+    // A client URL clashes only if exactly one of several members has it. A shared URL may be that of a load balancer.
+    let owners = Vec::from_iter(members().filter(|one| overlap(&one.client_urls, &own.client_urls)));
     let taken = [
         ("name", members().find(|one| one.name == own.name)),
-        ("initial-advertise-peer-urls", members().find(|one| meet(&one.peer_urls, &own.peer_urls))),
+        ("initial-advertise-peer-urls", members().find(|one| overlap(&one.peer_urls, &own.peer_urls))),
         (
             "advertise-client-urls",
             owners.first().copied().filter(|_| owners.len() == 1 && members().len() > 1),
@@ -84,7 +83,7 @@ fn compare(own: &DutySettings, cluster: &Cluster) -> Vec<String> {
 mod tests {
     use super::*;
 
-    /// From a name, the host for peers and the host for clients.
+    /// Builds a member from three words: its name, its host for peers and its host for clients.
     fn process(words: &str) -> apply::Member {
         let words = Vec::from_iter(words.split(' '));
         let [peer_urls, client_urls] = [1, 2].map(|at| vec![format!("http://{}:{at}", words[at])]);
@@ -106,7 +105,7 @@ mod tests {
         ] {
             let members = (1..).zip(members.split(',').map(process)).collect();
             let apply::Member { name, peer_urls, client_urls, .. } = process(own);
-            let settings = DutySettings { name, peer_urls, client_urls, ..Default::default() };
+            let settings = ControllerSettings { name, peer_urls, client_urls, ..Default::default() };
             let found = compare(&settings, &Cluster { members, ..Cluster::default() });
             assert_eq!(found.len(), expected.len(), "{own}: {found:?}");
             assert!(found.iter().zip(expected).all(|(text, part)| text.contains(part)), "{own}: {found:?}");

@@ -1,4 +1,4 @@
-//! The snapshots that replicas are fetching from this process. Each is a backup that is read at the pace of its replica.
+//! The snapshots that replicas are fetching from this process. Each is streamed like that of `snapshot save`, one piece per request, at the pace of its replica.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,23 +15,23 @@ use super::source::unavailable;
 use crate::member::Member;
 use crate::snapshots::save::{Begun, SaveError, SavedPieces, begin_save};
 
-/// The most transfers at a time. Each has a thread, and holds disk space.
+/// The most transfers at a time. Each has a thread, and its view of the database keeps disk space from being reused.
 const MAX_TRANSFERS: usize = 2;
-/// The time after which a transfer without requests gives way to another one.
+/// The time without requests after which a transfer is dropped in favor of a new one.
 const IDLE: Duration = Duration::from_secs(35);
-/// The most bytes of a response, and the longest time to collect them.
+/// The most bytes in a response. `PIECE_TIME` is the longest time that is spent collecting them.
 const PIECE_BYTES: usize = 2 << 20;
 const PIECE_TIME: Duration = Duration::from_secs(1);
 
-/// The transfers by their own IDs, since copies of a replica share theirs. Each is listed with the time of its last request.
+/// The open transfers, each with the time of its last request. They are keyed by transfer ID, because cloned replicas share a replica ID.
 #[derive(Default)]
 pub(super) struct Transfers(Mutex<BTreeMap<u64, (Instant, SharedTransfer)>>);
 
 type SharedTransfer = Arc<tokio::sync::Mutex<Transfer>>;
 
 struct Transfer {
-    /// What all pieces have in common. It lacks the metadata until `begun` has arrived.
-    outline: Piece,
+    /// The fields that all pieces have in common. The snapshot's metadata are missing until `begun` has delivered them.
+    template: Piece,
     begun: oneshot::Receiver<Begun>,
     backup: SavedPieces,
     offset: u64,
@@ -42,17 +42,18 @@ impl Transfers {
         self.0.lock().clear();
     }
 
-    /// The next piece. It is empty if the snapshot is not ready.
+    /// Returns the next piece of a transfer, or starts a transfer. The piece is empty if the snapshot is not ready yet.
     pub(super) async fn read(&self, member: &Member, next: NextPiece) -> Result<Piece, Refusal> {
         let transfer = self.find(member, next)?;
         let mut transfer = transfer.lock().await;
         if next.offset != transfer.offset {
-            return Err(given_up());
+            return Err(canceled());
         }
         let wanted = usize::try_from(next.bytes).ok().filter(|bytes| (1..PIECE_BYTES).contains(bytes));
         let piece = transfer.read(wanted.unwrap_or(PIECE_BYTES)).await;
-        if !piece.as_ref().is_ok_and(|piece| piece.meta.is_empty() || transfer.offset < piece.length) {
-            self.0.lock().remove(&transfer.outline.transfer);
+        let has_more = piece.as_ref().is_ok_and(|piece| piece.meta.is_empty() || transfer.offset < piece.length);
+        if !has_more {
+            self.0.lock().remove(&transfer.template.transfer);
         }
         piece
     }
@@ -71,11 +72,11 @@ impl Transfers {
                 begin_save(&member, Permit::default(), Format::Pairs, |begun| drop(begin.send(begun)))
                     .map_err(failed)?;
             next.transfer = super::random_id();
-            let outline = Piece { transfer: next.transfer, ..Piece::default() };
-            let transfer = Transfer { outline, begun, backup, offset: 0 };
+            let template = Piece { transfer: next.transfer, ..Piece::default() };
+            let transfer = Transfer { template, begun, backup, offset: 0 };
             transfers.insert(next.transfer, (Instant::now(), Arc::new(transfer.into())));
         }
-        let (used, transfer) = transfers.get_mut(&next.transfer).ok_or_else(given_up)?;
+        let (used, transfer) = transfers.get_mut(&next.transfer).ok_or_else(canceled)?;
         *used = Instant::now();
         Ok(Arc::clone(transfer))
     }
@@ -89,21 +90,21 @@ impl Transfer {
         {
             match piece {
                 Some(piece) => bytes.extend_from_slice(&piece.map_err(failed)?.bytes),
-                None if bytes.is_empty() => return Err(given_up()),
+                None if bytes.is_empty() => return Err(canceled()),
                 None => break,
             }
         }
-        // It is sent before the first bytes.
+        // The metadata are sent before the first bytes, so no piece with bytes lacks them.
         if let Ok(Begun { meta, revision, bytes: length, live_bytes }) = self.begun.try_recv() {
-            self.outline =
-                Piece { meta: meta.encode().into(), revision, length, live_bytes, ..self.outline.clone() };
+            self.template =
+                Piece { meta: meta.encode().into(), revision, length, live_bytes, ..self.template.clone() };
         }
         self.offset += bytes.len() as u64;
-        Ok(Piece { bytes: bytes.into(), ..self.outline.clone() })
+        Ok(Piece { bytes: bytes.into(), ..self.template.clone() })
     }
 }
 
-fn given_up() -> Refusal {
+fn canceled() -> Refusal {
     unavailable("has canceled the snapshot transfer")
 }
 

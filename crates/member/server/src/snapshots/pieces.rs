@@ -1,4 +1,4 @@
-//! Cuts a database into pieces while it is made, for a receiver that may be slow.
+//! A writer that cuts a snapshot into pieces while it is produced, and sends them to a receiver that may be slow.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -7,10 +7,10 @@ use bytes::{Bytes, BytesMut};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 
-/// The longest time that a receiver may take for a piece. The state that is being read holds disk space.
+/// The longest time that a receiver may need for one piece. There is a limit because the open view of the database keeps disk space from being reused.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Pieces are passed on together once they have so many bytes. Waking another thread costs more than copying a short piece.
+/// Pieces are sent in batches of about this many bytes, because waking another thread costs more than copying a short piece.
 pub(super) const BATCH: usize = 256 << 10;
 
 /// A channel to a receiver that may have stopped reading.
@@ -34,11 +34,11 @@ impl<T> Channel<'_, T> {
 /// A writer to a channel, which waits until the receiver takes the pieces.
 pub(super) struct Pieces<'a, T, Wrap: FnMut(Bytes) -> T> {
     channel: Channel<'a, T>,
-    /// Makes a message of a piece.
+    /// Turns a piece into a message of the channel.
     wrap: Wrap,
-    /// The bytes of a piece.
+    /// The size of a piece in bytes.
     size: usize,
-    /// The bytes of the next pieces, and of a whole batch.
+    /// The bytes that are not sent yet. They are sent when they reach `batch_size`.
     batch: BytesMut,
     batch_size: usize,
 }
@@ -50,7 +50,7 @@ impl<'a, T, Wrap: FnMut(Bytes) -> T> Pieces<'a, T, Wrap> {
         Ok(Pieces { channel, wrap, size, batch: BytesMut::with_capacity(batch_size), batch_size })
     }
 
-    /// Sends the rest, and returns the channel for what follows.
+    /// Sends the remaining bytes, and returns the channel for further messages.
     pub(super) fn end(mut self) -> io::Result<Channel<'a, T>> {
         self.flush()?;
         Ok(self.channel)

@@ -1,9 +1,6 @@
-//! Backups: the database that `etcdctl snapshot save` stores.
+//! Streams a snapshot of the database, as `etcdctl snapshot save` stores it. Full backups and replicas use the same stream.
 //!
-//! A backup is sent from the store to the client without a file, which would be as large as the state and compete with
-//! the log for the disk. The first pages of a database say where its end is, so the lengths of all rows are read before.
-//! The view holds disk space that flushes have freed, so a client that has stopped reading is disconnected. A thread of
-//! its own does all of this, and another one computes the SHA-256, which takes longer than the rest.
+//! The snapshot goes from the store to the client without a temporary file, which would be as large as the data and compete with the WAL for the disk. The first pages of a bbolt file state its size, so the lengths of all rows are read first. The open view of the database keeps freed disk space from being reused, so a client that has stopped reading is disconnected. One thread does all of this, and a second one computes the SHA-256, which is the slowest part.
 
 use std::io;
 use std::sync::Arc;
@@ -26,67 +23,67 @@ use crate::spawn;
 
 /// The bytes of a piece, as in etcd.
 const PIECE: usize = 32 * 1024;
-/// Pieces read ahead of the client.
-const AHEAD: usize = 8;
-/// Batches of pieces that wait to be hashed.
-const UNHASHED: usize = 3;
+/// How many pieces are read ahead of the client.
+const READ_AHEAD: usize = 8;
+/// How many batches of pieces may wait to be hashed.
+const HASH_QUEUE: usize = 3;
 
-/// The pieces of a backup, in order.
+/// The pieces of a snapshot, in order.
 pub type SavedPieces = mpsc::Receiver<Result<Piece, SaveError>>;
 
-/// A part of a backup.
+/// A part of a snapshot.
 #[derive(Debug)]
 pub struct Piece {
-    /// The next bytes of the database; in the last piece the SHA-256 of all of them.
+    /// The next bytes of the database. The last piece has the SHA-256 of all earlier bytes instead.
     pub bytes: Bytes,
     /// How many bytes of the database follow.
     pub remaining: u64,
-    /// The version of the layout that the database notes; empty where it notes none.
+    /// The storage version that the database records, or empty if it records none.
     pub version: String,
 }
 
-/// A backup whose pieces follow.
+/// The description of a snapshot, which is known before its first piece.
 pub(crate) struct Begun {
-    /// The index, term and members of its state.
+    /// The index, term and members of the snapshot's state.
     pub(crate) meta: SnapshotMeta,
-    /// Its revision.
+    /// The revision of the snapshot's state.
     pub(crate) revision: i64,
     /// The bytes of all pieces.
     pub(crate) bytes: u64,
     pub(crate) live_bytes: u64,
 }
 
-/// The reason why there is no complete backup.
+/// The reason why a snapshot is incomplete.
 #[derive(Debug)]
 pub enum SaveError {
     /// The state could not be read, or the client has stopped reading.
     Failed(String),
 }
 
-/// Starts a backup of the present state. Dropping the receiver ends it.
+/// Starts to stream a snapshot of the current state. Dropping the receiver cancels it.
 ///
 /// # Errors
-/// There is no thread for it.
+/// The thread cannot be started.
 pub fn start_save(member: &Arc<Member>) -> Result<SavedPieces, SaveError> {
     start_save_in_turn(member, Permit::default())
 }
 
-/// As [`start_save`], for a client that has waited for its `turn`. The turn lasts until the thread ends.
+/// Like [`start_save`], for a client that has waited for the admission permit `turn`. The permit is held until the thread exits.
 ///
 /// # Errors
-/// There is no thread for it.
+/// The thread cannot be started.
 pub fn start_save_in_turn(member: &Arc<Member>, turn: Permit) -> Result<SavedPieces, SaveError> {
     begin_save(member, turn, Format::Bolt, drop)
 }
 
-/// As [`start_save_in_turn`]. `begun` is called before the first piece. Only a bbolt file ends with a digest.
+/// Like [`start_save_in_turn`], in any format. `begun` is called before the first piece. Only the bbolt format ends with a digest.
 pub(crate) fn begin_save(
     member: &Arc<Member>,
     turn: Permit,
     format: Format,
     begun: impl FnOnce(Begun) + Send + 'static,
 ) -> Result<SavedPieces, SaveError> {
-    let (member, (send, receive)) = (Arc::clone(member), mpsc::channel(AHEAD));
+    let (member, (send, receive)) = (Arc::clone(member), mpsc::channel(READ_AHEAD));
     let make = move || {
         let _turn = turn;
         let _giving_way = member.backend().give_way();
@@ -103,7 +100,7 @@ pub(crate) fn begin_save(
     Ok(receive)
 }
 
-/// A thread that computes a digest, at the pace of the one that has started it.
+/// A thread that computes a digest, and is throttled like the thread that has started it.
 struct Hasher {
     batch: Vec<Bytes>,
     batches: SyncSender<Vec<Bytes>>,
@@ -112,7 +109,7 @@ struct Hasher {
 
 impl Hasher {
     fn start() -> io::Result<Hasher> {
-        let (batches, received) = sync_channel::<Vec<Bytes>>(UNHASHED);
+        let (batches, received) = sync_channel::<Vec<Bytes>>(HASH_QUEUE);
         let pace = Pace::current();
         let hash = move || {
             let _giving_way = pace.enter();
@@ -153,17 +150,17 @@ impl Hasher {
 type Channel = mpsc::Sender<Result<Piece, SaveError>>;
 
 fn make(member: &Member, channel: &Channel, format: Format, begun: impl FnOnce(Begun)) -> Result<(), String> {
-    let words = |error: &dyn std::fmt::Display| error.to_string();
+    let message = |error: &dyn std::fmt::Display| error.to_string();
     let began = Instant::now();
     let backend = member.backend();
     super::read_ahead(member);
-    let taken = snapshot::take(backend).map_err(|error| words(&error))?;
-    let version = taken.storage_version().map_err(|error| words(&error))?.unwrap_or_default();
-    let layout = taken.measure(format).map_err(|error| words(&error))?;
+    let taken = snapshot::take(backend).map_err(|error| message(&error))?;
+    let version = taken.storage_version().map_err(|error| message(&error))?.unwrap_or_default();
+    let layout = taken.measure(format).map_err(|error| message(&error))?;
     let size = layout.size();
-    let revision = taken.revision().map_err(|error| words(&error))?;
+    let revision = taken.revision().map_err(|error| message(&error))?;
     let mut digest =
-        (format == Format::Bolt).then(Hasher::start).transpose().map_err(|error| words(&error))?;
+        (format == Format::Bolt).then(Hasher::start).transpose().map_err(|error| message(&error))?;
     let bytes = size + digest.as_ref().map_or(0, |_| digest::LENGTH as u64);
     begun(Begun { meta: taken.meta().clone(), revision, bytes, live_bytes: taken.live_bytes() });
     tracing::info!("total-bytes" = size, "storage-version" = version, "sending database snapshot to client");
@@ -176,14 +173,14 @@ fn make(member: &Member, channel: &Channel, format: Format, begun: impl FnOnce(B
         remaining = remaining.saturating_sub(bytes.len() as u64);
         piece(bytes, remaining)
     };
-    let pieces = Pieces::new(channel, PIECE, wrap).map_err(|error| words(&error))?;
-    let pieces = taken.stream(&layout, pieces).map_err(|error| words(&error))?;
+    let pieces = Pieces::new(channel, PIECE, wrap).map_err(|error| message(&error))?;
+    let pieces = taken.stream(&layout, pieces).map_err(|error| message(&error))?;
     // This frees the disk space that the view held.
     drop(taken);
-    let rest = pieces.end().map_err(|error| words(&error))?;
+    let rest = pieces.end().map_err(|error| message(&error))?;
     if let Some(digest) = digest {
         let digest = Bytes::copy_from_slice(&digest.finish());
-        rest.send(piece(digest, 0)).map_err(|error| words(&error))?;
+        rest.send(piece(digest, 0)).map_err(|error| message(&error))?;
     }
     member.jobs().completed(Job::Snapshot);
     member.metrics().backend_snapshot.observe(began.elapsed().as_secs_f64());

@@ -1,4 +1,6 @@
-//! The threads and files on which [`controllers::snapshots`] sends and receives snapshots.
+//! The threads and files with which [`controllers::snapshots`] sends and receives Raft's snapshots.
+//!
+//! A snapshot has one of two formats. *Bolt* is etcd's database file. *Pairs* is Cairn's stream of keys and values, which the receiver converts while it arrives.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader};
@@ -25,11 +27,11 @@ use crate::spawn;
 /// The interval at which to check the applied index that Raft knows.
 const APPLIED_POLL: Duration = Duration::from_millis(1);
 
-/// The bytes of a piece of a database, and the pieces that are read ahead of the receiver.
+/// The size of a piece of a snapshot. `READ_AHEAD` is the number of pieces that are read ahead of the receiver.
 const PIECE: usize = 128 << 10;
-const AHEAD: usize = 4;
+const READ_AHEAD: usize = 4;
 
-/// Runs `work` on a new thread. Returns false if there is none.
+/// Runs `work` on a new thread. Returns false if the thread cannot be started.
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> bool {
     let spawned = spawn::thread(name, work);
     spawned
@@ -42,18 +44,18 @@ pub(crate) fn make(member: &Arc<Member>, to: NodeId) {
     if !member.snapshots.request(&**member, to) {
         return;
     }
-    let taker = Arc::clone(member);
+    let owner = Arc::clone(member);
     let take = move || {
-        if wait(may_send_snapshot(&*taker, to.0)) != Some(true) {
-            taker.snapshots.fail(&*taker, to);
-            return taker.drive();
+        if wait(may_send_snapshot(&*owner, to.0)) != Some(true) {
+            owner.snapshots.fail(&*owner, to);
+            return owner.drive();
         }
-        read_ahead(&taker);
-        let _giving_way = taker.backend().give_way();
-        let format = if taker.peers().accepts_pairs(to.0) { Format::Pairs } else { Format::Bolt };
-        taker.snapshots.take(&*taker, to, format, || {
+        read_ahead(&owner);
+        let _giving_way = owner.backend().give_way();
+        let format = if owner.peers().accepts_pairs(to.0) { Format::Pairs } else { Format::Bolt };
+        owner.snapshots.take(&*owner, to, format, || {
             std::thread::sleep(APPLIED_POLL);
-            !taker.phases.stopping.is_set()
+            !owner.phases.stopping.is_set()
         });
     };
     if !spawn("snapshot", take) {
@@ -64,13 +66,13 @@ pub(crate) fn make(member: &Arc<Member>, to: NodeId) {
 /// Sends Raft's message with its database. Does not block.
 pub(crate) fn send(member: &Member, message: Message) {
     let Some(state) = member.snapshots.begin_transfer(member, &message) else { return };
-    let (channel, pieces) = mpsc::channel(AHEAD);
+    let (channel, pieces) = mpsc::channel(READ_AHEAD);
     let is_pairs = matches!(state.layout, Layout::Pairs(_));
     let database =
         Database { bytes: state.layout.size(), live_bytes: state.view.live_bytes(), is_pairs, pieces };
     let pace = member.backend().pace();
     let sender = member.this().as_ref().map(Arc::downgrade).unwrap_or_default();
-    // Without a thread the database ends early, which fails the transfer.
+    // If the thread cannot be started, the channel closes early, which fails the transfer.
     spawn("snapshot", move || {
         let _giving_way = pace.enter();
         let began = Instant::now();
@@ -87,7 +89,7 @@ pub(crate) fn send(member: &Member, message: Message) {
     member.peers().send_snapshot(message, database);
 }
 
-/// Reads a state as a database, at the pace of its receiver.
+/// Streams a state into `channel`, at the pace of its receiver.
 fn stream(state: OutgoingState, channel: &mpsc::Sender<Result<Bytes, String>>) -> io::Result<()> {
     let pieces = Pieces::new(channel, PIECE, Ok)?;
     state.view.stream(&state.layout, pieces).map_err(io::Error::other)?.end().map(drop)
@@ -109,12 +111,12 @@ pub(crate) fn receive(member: Arc<Member>, message: Message, file: PathBuf, rece
     });
 }
 
-/// As [`receive`], for a body that is converted while it arrives.
+/// Like [`receive`], for a snapshot in the pairs format, which is converted while it arrives.
 pub(crate) fn receive_pairs(member: Arc<Member>, message: Message, mut body: Arriving, receipt: Receipt) {
     spawn("snapshot", move || {
         let Body::Snapshot(snapshot) = &message.body else { return };
         let index = snapshot.meta.index;
-        // Also if the state is not needed: only the end of the body proves who has sent the message.
+        // The whole body is read even if the state is not needed, because only its end authenticates the sender.
         let prepared = convert(&member, &mut body, snapshot).inspect_err(|error| {
             tracing::error!(
                 "snapshot-index" = index.0,
@@ -145,7 +147,7 @@ fn convert(
     Ok(prepared?)
 }
 
-/// Makes a state of a received file, and saves the data of its message.
+/// Converts a received file into a state that can be installed, and saves the member list from its message.
 fn prepare(member: &Member, file: &Path, snapshot: &Snapshot) -> Result<Prepared<'static>, SnapshotError> {
     let body = File::open(file).map_err(|error| io::Error::other(format!("{}: {error}", file.display())))?;
     member.metrics().snapshot_installs.inc();

@@ -1,4 +1,4 @@
-//! Reads the backups for a forced start or a promotion. Backups that cannot be read are not absent: they may have newer writes.
+//! Reads the backups for a forced start or a promotion. Unreadable backups must not be treated as absent, because they may have newer writes.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -10,16 +10,16 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::Backups;
 
-/// How long a recovery that does not need the backups waits for their first response. They only refine its new revision then.
+/// How long a recovery that does not need the backups waits for their first response. In that case the backups only help to choose the new revision.
 const OPTIONAL_RESPONSE: Duration = Duration::from_secs(5);
 
-/// The limit of one attempt, for a caller that has to respond. It is below the timeout of `cairn replica promote`.
+/// The timeout of one attempt, for a caller that a client waits for. It is below the timeout of `cairn replica promote`.
 const ATTEMPT: Duration = Duration::from_secs(45);
 
-/// The pause between two attempts, and between two reports of one that lasts.
+/// The pause between two attempts, and between two log lines about an attempt that is still running.
 const RETRY: Duration = Duration::from_secs(3);
 
-/// What it means to go on without backups that cannot be read.
+/// The warning for a recovery that continues without the backups.
 pub(crate) const UNREAD: &str = "cannot read --backup-url, so any newer writes in the backups are left out";
 
 /// The backups of one cluster, if the process has `--backup-url`.
@@ -34,13 +34,13 @@ impl Reader {
         Reader { archive, record: record.clone() }
     }
 
-    /// The timelines, without a limit of time.
+    /// Reads the timelines, without a timeout.
     async fn read(&self) -> Result<Vec<SavedLog>, String> {
         let Some(archive) = &self.archive else { return Ok(Vec::new()) };
         SavedLog::all(archive, &self.record).await.map_err(|error| error.to_string())
     }
 
-    /// Tries once. Unless the backups are needed, a silent location is given up soon.
+    /// Tries once to read the timelines. Unless the backups are needed, it soon gives up on a location that does not respond.
     pub(crate) async fn attempt(&self, is_needed: bool) -> Result<Vec<SavedLog>, String> {
         if let Some(archive) = self.archive.as_ref().filter(|_| !is_needed) {
             timeout(OPTIONAL_RESPONSE, SavedLog::await_response(archive))
@@ -75,7 +75,7 @@ impl Reader {
     }
 }
 
-/// Explains why a recovery does not go on, and names the step that does.
+/// The message for a recovery that unreadable backups block. It names the flag that skips them.
 pub(crate) fn refusal(error: &str) -> String {
     format!(
         "{BACKUPS_UNREADABLE}: {error}. To go on without the backups, add --ignore-unreadable-backups; the \

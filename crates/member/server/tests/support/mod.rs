@@ -31,7 +31,7 @@ static RUNNING: Mutex<Vec<u64>> = Mutex::new(Vec::new());
 /// The default settings, with timeouts that a busy machine does not reach.
 pub fn calm_config(data_dir: PathBuf) -> Config {
     Config {
-        duties: server::DutySettings {
+        duties: server::ControllerSettings {
             election_timeout: ELECTION_TIMEOUT,
             initial_election_tick_advance: false,
             ..Default::default()
@@ -81,7 +81,7 @@ impl MemberSetup {
         let data_dir = self.data_dir.clone();
         let timers = match self.has_elections {
             true => Config {
-                duties: server::DutySettings {
+                duties: server::ControllerSettings {
                     heartbeat: Duration::from_millis(40),
                     election_timeout: Duration::from_millis(400),
                     ..Default::default()
@@ -91,7 +91,7 @@ impl MemberSetup {
             false => calm_config(data_dir),
         };
         Config {
-            duties: server::DutySettings {
+            duties: server::ControllerSettings {
                 name: self.name.clone(),
                 peer_urls: vec![self.url.clone()],
                 client_urls: vec![format!("http://{}.invalid:2379", self.name)],
@@ -418,7 +418,7 @@ pub fn join(
 }
 
 /// The same settings, with a change to those of the duties.
-pub fn with_duties(mut config: Config, change: impl FnOnce(&mut server::DutySettings)) -> Config {
+pub fn with_duties(mut config: Config, change: impl FnOnce(&mut server::ControllerSettings)) -> Config {
     change(&mut config.duties);
     config
 }

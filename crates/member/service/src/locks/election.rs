@@ -18,7 +18,7 @@ use super::{LockHost, txn};
 use crate::flow::{self, Flow, SHORT_RESPONSE};
 use crate::{Call, Error};
 
-/// A value with the memory that it occupies, as it is here and encoded. None for a short one.
+/// A value, with the reservation for its decoded and its encoded form. A short value has no reservation.
 pub type Reserved<T> = (T, Option<Permit>);
 
 /// `Election/Campaign`.
@@ -66,7 +66,7 @@ pub async fn leader(
     if leader.kv.is_some() { Ok((leader, permit)) } else { Err(Error::NoElectedLeader) }
 }
 
-/// `Election/Observe`. Each item has at least one response. Nothing is read ahead of the client.
+/// `Election/Observe`. Each item of the stream has at least one response. The next item is read only when the client is ready for it.
 pub fn observe<H: LockHost>(
     host: &Arc<H>,
     call: &Call,
@@ -94,7 +94,7 @@ pub async fn resign(
     Ok(ResignResponse { header: queue::remove(&session, &key, rev).await? })
 }
 
-/// Waits for the memory to read and encode so many bytes.
+/// Reserves the memory to read and to encode `bytes` bytes, unless the response is short.
 async fn reserve(flow: &Flow, bytes: usize) -> Result<Option<Permit>, Error> {
     if bytes <= SHORT_RESPONSE {
         return Ok(None);
@@ -102,14 +102,14 @@ async fn reserve(flow: &Flow, bytes: usize) -> Result<Option<Permit>, Error> {
     Ok(Some(flow.reserve(Resource::Responses, 2 * bytes, 0).await?))
 }
 
-/// The response has no key if there is no leader.
+/// Reads the current leader of the election `name`. The response has no key if there is no leader.
 async fn current_leader(
     session: &Session<impl LockHost>,
     flow: &Flow,
     name: &Bytes,
 ) -> Result<Reserved<LeaderResponse>, Error> {
     let mut selection = session.range(txn::oldest(name)).await?;
-    // No call may wait for memory while it holds some.
+    // The selection's reservation is released first. Calls that wait for memory while they hold some could deadlock.
     selection.permit = None;
     let permit = reserve(flow, selection.extent().1).await?;
     let mut range = selection.read(&*session.host, flow).await.map_err(nested)?;
@@ -147,7 +147,7 @@ impl<H: LockHost> Observer<H> {
                 (leader, permit) = self.first_after(txn::revision(leader.header.as_ref())).await?;
             }
             if let Some(pair) = &leader.kv {
-                // A copy, which does not keep the value.
+                // The key is copied, because a slice would keep the buffer with the value alive.
                 let key = Bytes::copy_from_slice(&pair.key);
                 self.leader = Some(self.watch((key, Bytes::new()), txn::revision(leader.header.as_ref())));
                 return Ok((vec![leader], permit));
@@ -155,8 +155,7 @@ impl<H: LockHost> Observer<H> {
         }
     }
 
-    /// The first candidate after `revision`, at which there was none. The response has no key if the watcher is canceled, as by
-    /// a compaction.
+    /// Waits for the first candidate after `revision`, at which the election had no candidate. The response has no key if the watcher is canceled, for example by a compaction.
     async fn first_after(&self, revision: i64) -> Result<Reserved<LeaderResponse>, Error> {
         let watch = self.watch(txn::below(&self.name), revision);
         loop {
@@ -164,7 +163,7 @@ impl<H: LockHost> Observer<H> {
             let put = events.into_iter().find(|event| event.r#type() == EventType::Put);
             let kv = put.and_then(|event| event.kv);
             if let (Some(header), Some(pair)) = (&mut header, &kv) {
-                // The response may have later events as well.
+                // The header gets the revision of this put, since the watch response may have later events as well.
                 header.revision = pair.mod_revision;
             }
             if kv.is_some() || canceled {
@@ -178,7 +177,7 @@ impl<H: LockHost> Observer<H> {
         self.session.watch(&[WatchCreateRequest { key, range_end, start_revision, ..Default::default() }])
     }
 
-    /// The next response of a watcher. Until it has its memory, it shares its events with all other watchers.
+    /// Receives the next response of a watcher. It is decoded only once its memory is reserved; until then it shares its events with all other watchers.
     async fn receive(&self, watch: &H::Watch) -> Result<Reserved<WatchResponse>, Error> {
         let frame = next_frame(watch).await?;
         let permit = reserve(&self.flow, frame.encoded_len()).await?;

@@ -1,13 +1,13 @@
-//! Deletes the key of a client that waits no more, which would otherwise block a free lock.
+//! Deletes the key of a client that has stopped waiting for a lock, since that key would otherwise block the lock.
 //!
-//! A session may ask twice, here or at another member, and both calls find the same key. So each call writes the key before it
-//! returns. When the last call at this member is canceled and none has returned, the key is deleted if that shows that no other
-//! member's call has the lock either:
+//! A client's key in the queue of a lock is its *place*. A [`Claim`] tracks one write of that key by a call at this member.
 //!
-//! - it is unchanged since a call of this member created it, or wrote it behind an older key; or
-//! - all its versions were written by this member's calls.
+//! A client may request the same lock twice with the same lease, here or at another member, and both calls then use the same key. So each call writes the key before it returns, which leaves a trace for the others. When the last call at this member is canceled and none has returned with the lock, the key is deleted, provided that no call at another member can hold the lock. Either condition proves that:
 //!
-//! A member that stops ends the calls that wait, and runs until their keys are deleted ([`Places::released`]).
+//! - the key is unchanged since a call of this member created it, or wrote it while an older key existed; or
+//! - all versions of the key were written by this member's calls.
+//!
+//! A member that shuts down cancels the waiting calls, and keeps running until their keys are deleted ([`Places::released`]).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,32 +28,33 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The places in queues that this member's calls use.
 #[derive(Default)]
 pub(crate) struct Places {
-    /// By key, each with the number of its claims.
+    /// The places by key, each with the number of its claims.
     claimed: Mutex<BTreeMap<Bytes, (usize, Place)>>,
     unreleased: Sender<()>,
 }
 
 impl Places {
-    /// Returns once no call waits, and the keys of canceled ones are deleted.
+    /// Returns once no call waits, and the keys of canceled calls are deleted.
     pub(super) async fn released(&self) {
         self.unreleased.closed().await;
     }
 }
 
-/// What this member's calls have done with a key since it was last created. Their shards report writes in any order.
+/// What this member's calls have done with a key since it was last created. The calls run on different shards, so their writes may be reported in any order.
 #[derive(Clone, Copy, Default)]
 struct Place {
     created: i64,
-    /// The claims that have written it, and wait.
+    /// The number of claims that have written the key and still wait for the lock.
     waiting: usize,
     versions: i64,
-    /// The last write that gave no call the lock. 0 if there was none since a deletion began.
+    /// The revision of the last write that could not give the lock to a call that shares the key. 0 if there was no such write since a deletion began.
     queued_at: i64,
-    /// A call has returned with it.
+    /// Whether a call has returned with the key, so that it must not be deleted.
     is_kept: bool,
 }
 
 impl Place {
+    /// Records a successful write of the key that was created at revision `created`. A newer key resets the place, and a write of an older key is ignored.
     fn take(&mut self, created: i64, queued_at: i64) {
         if created > self.created {
             *self = Place { created, ..Place::default() };
@@ -65,7 +66,7 @@ impl Place {
         }
     }
 
-    /// Returns the place if it is to be deleted.
+    /// Removes a waiting claim on the key that was created at revision `created`. If it was the last and no call has kept the key, returns the place, whose key must then be deleted.
     fn leave(&mut self, created: i64) -> Option<Place> {
         if created != self.created {
             return None;
@@ -75,6 +76,7 @@ impl Place {
             .then(|| Place { queued_at: std::mem::take(&mut self.queued_at), ..*self })
     }
 
+    /// The transaction that deletes the key if one of the two conditions in the module's header holds.
     fn deletion(self, key: &Bytes) -> TxnRequest {
         let delete = |compare, failure| TxnRequest { compare, success: vec![txn::delete(key)], failure };
         // Planted: canceled-call-unlocks.
@@ -83,19 +85,19 @@ impl Place {
         }
         // Planted: retry-keeps-the-key.
         let versions = if planted::is("retry-keeps-the-key") { 0 } else { self.versions };
-        let is_ours = vec![txn::created_at(key, self.created), txn::has_version(key, versions)];
-        let otherwise = txn::one(Operation::RequestTxn(delete(is_ours, Vec::new())));
+        let has_only_our_writes = vec![txn::created_at(key, self.created), txn::has_version(key, versions)];
+        let otherwise = txn::op_of(Operation::RequestTxn(delete(has_only_our_writes, Vec::new())));
         delete(vec![txn::modified_at(key, self.queued_at)], vec![otherwise])
     }
 }
 
-/// One write of a key, from before its proposal until its call ends. Dropping the last one that has succeeded releases the place.
+/// Tracks one write of a key, from before its proposal until its call ends. Dropping the last claim whose write has succeeded releases the place.
 pub(super) struct Claim<H: LockHost> {
     pub(super) session: Session<H>,
     key: Bytes,
-    /// Where the key was created, once the write has succeeded.
+    /// The key's create revision, once the write has succeeded.
     created: Option<i64>,
-    /// A stop waits until all of these are dropped.
+    /// A shutdown waits until the receivers of all claims are dropped.
     _unreleased: Receiver<()>,
 }
 
@@ -110,13 +112,13 @@ impl<H: LockHost> Claim<H> {
         act(&mut self.session.places().claimed.lock().get_mut(&self.key).expect("it has a claim").1)
     }
 
-    /// The write has succeeded. `queued_at` is its revision, unless it has rewritten the oldest key.
+    /// Records that the write has succeeded. `queued_at` is the write's revision, or `None` if it has rewritten the oldest key, which holds the lock.
     pub(super) fn take(&mut self, created: i64, queued_at: Option<i64>) {
         self.created = Some(created);
         self.with_place(|place| place.take(created, queued_at.unwrap_or(0)));
     }
 
-    /// Whether only this member could delete the key as it was written at `revision`, and has not begun to.
+    /// Whether the key, as last written at `revision`, is safe from deletion by a canceled call: only this member could delete it, and has not begun to.
     pub(super) fn controls(&self, revision: i64) -> bool {
         self.with_place(|place| place.is_kept || place.queued_at == revision)
     }
@@ -127,7 +129,7 @@ impl<H: LockHost> Claim<H> {
     }
 
     async fn release(self, place: Place) {
-        // There may be no quorum for a while, or all writes may be refused. Deleting it twice does no harm.
+        // The deletion is retried, since there may be no quorum for a while, or all writes may be refused. It is conditional, so repeating it does no harm.
         loop {
             if !self.session.refuses_writes() {
                 match self.session.release(place.deletion(&self.key)).await {
@@ -161,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_call_that_waits_gives_the_place_back_unless_one_has_the_lock() {
+    fn the_last_waiter_releases_the_key_unless_it_is_held() {
         let place = &mut Place::default();
         let leave = |place: &mut Place, created| place.leave(created).map(|it| (it.queued_at, it.versions));
         place.take(5, 7);

@@ -1,9 +1,9 @@
-//! The queue of a lock or an election: a key below its name for each session that waits, of which the oldest holds it.
+//! The queue of a lock or an election. Each waiting client has a key below the lock's name, and the oldest key holds the lock.
 //!
 //! A waiter watches the key that was created last before its own, and no other, so a release wakes one waiter. It watches
 //! its own key too: when its lease expires, it has lost its place.
 //!
-//! A canceled call is dropped, so it begins no further write. Only a write that may be in a log outlives it, for [`super::places`].
+//! A canceled call's future is dropped, so it begins no further write. Only a write that may already be in a log is awaited beyond the call, so that [`super::places`] can delete its key.
 
 use std::sync::Arc;
 
@@ -19,26 +19,26 @@ use super::session::{Session, nested, next_frame};
 use super::{LockHost, txn};
 use crate::{CallerLink, Error};
 
-/// A client in the queue below a name. If this is dropped before it has the lock, its place is released.
+/// A client in the queue below a name. If this is dropped before it has the lock, its key is deleted.
 pub(super) struct LockWaiter<H: LockHost> {
     session: Session<H>,
     name: Bytes,
-    /// Its key in the queue.
+    /// The client's key in the queue.
     pub(super) key: Bytes,
-    /// Where the key was created.
+    /// The key's create revision, which is its position in the queue.
     pub(super) revision: i64,
     /// The header of the transaction that wrote the key.
     pub(super) header: Option<ResponseHeader>,
-    /// The key was written while it was the oldest, so no other member deletes it.
+    /// Whether the key was written while it was the oldest. After such a write, no other member deletes the key for a canceled call.
     is_protected: bool,
-    /// The key was created in an empty queue, so no other call can wait with it.
+    /// Whether the key was created in an empty queue, so that the client got the lock at once.
     was_free: bool,
-    /// That of its last successful write.
+    /// The claim of the last successful write of the key.
     claim: Claim<H>,
     memory: Arc<StreamBuffer>,
 }
 
-/// The key for a lease below a name. It is the one of etcd's client library, whose locks are in the same queue.
+/// The key for a lease below a name. etcd's client library uses the same key, so its locks share the queue.
 fn key(name: &Bytes, lease: i64) -> Bytes {
     [name.as_ref(), api::undo::lock_suffix(lease).as_bytes()].concat().into()
 }
@@ -75,7 +75,7 @@ impl<H: LockHost> LockWaiter<H> {
             let create = TxnRequest {
                 compare: vec![txn::created_at(&key, 0)],
                 success: vec![txn::put(&key, value, lease), txn::count(&name)],
-                failure: vec![txn::get(&key), txn::one(Operation::RequestRange(txn::oldest(&name)))],
+                failure: vec![txn::get(&key), txn::op_of(Operation::RequestRange(txn::oldest(&name)))],
             };
             let mut created = self.write(create, None, false).await?;
             if created.succeeded {
@@ -83,10 +83,10 @@ impl<H: LockHost> LockWaiter<H> {
                 self.was_free = txn::read_at(&mut created, 1)?.count == 1;
                 return Ok(());
             }
-            let (own, oldest) = (one(&mut created, 0)?, one(&mut created, 1)?);
+            let (own, oldest) = (pair_at(&mut created, 0)?, pair_at(&mut created, 1)?);
             let is_oldest = own.key == oldest.key;
             let join = TxnRequest {
-                // As long as the oldest key exists, this one has the lock or it has not.
+                // The second comparison keeps `is_oldest` valid: while the oldest key exists, it does not change which key has the lock.
                 compare: vec![
                     txn::created_at(&key, own.create_revision),
                     txn::created_at(&oldest.key, oldest.create_revision),
@@ -103,8 +103,7 @@ impl<H: LockHost> LockWaiter<H> {
         }
     }
 
-    /// Creates the key, or writes the one that was `created` earlier. A task waits for the outcome within the call's memory, and
-    /// releases the place if the call has ended by then.
+    /// Creates the key, or rewrites the key that was created at revision `created`. A detached task waits for the outcome, under the call's reservation, and releases the place if the call has been canceled by then.
     async fn write(
         &mut self,
         request: TxnRequest,
@@ -134,7 +133,7 @@ impl<H: LockHost> LockWaiter<H> {
         Ok(response)
     }
 
-    /// Waits until every older key is deleted, and returns the header of the transaction that found no other.
+    /// Waits until every older key is deleted, and returns the header of the transaction that found no older key.
     pub(super) async fn wait(&mut self) -> Result<Option<ResponseHeader>, Error> {
         if self.was_free {
             self.claim.keep();
@@ -143,7 +142,7 @@ impl<H: LockHost> LockWaiter<H> {
         loop {
             let before = txn::last_before(&self.name, self.revision);
             let read = TxnRequest {
-                success: vec![txn::get(&self.key), txn::one(Operation::RequestRange(before))],
+                success: vec![txn::get(&self.key), txn::op_of(Operation::RequestRange(before))],
                 ..TxnRequest::default()
             };
             let mut seen = self.session.txn(read).await?;
@@ -188,8 +187,7 @@ impl<H: LockHost> LockWaiter<H> {
         }));
         loop {
             let response = next_frame(&watch).await?.to_message();
-            // A compaction cancels a watcher that is behind, and a change of users one whose keys the client may no longer
-            // read. The caller reads again.
+            // A compaction cancels a watcher that is behind, and a change of users cancels a watcher whose keys the client may no longer read. In all cases the caller reads the queue again.
             if !response.events.is_empty() || response.canceled {
                 return Ok(());
             }
@@ -197,13 +195,13 @@ impl<H: LockHost> LockWaiter<H> {
     }
 }
 
-/// The pair that the range at `index` of a transaction must have found.
-fn one(response: &mut TxnResponse, index: usize) -> Result<KeyValue, Error> {
+/// The key-value pair that the range at `index` of a transaction must have found.
+fn pair_at(response: &mut TxnResponse, index: usize) -> Result<KeyValue, Error> {
     let pair = txn::read_at(response, index)?.kvs.pop();
     pair.ok_or(Error::UnexpectedReply)
 }
 
-/// Deletes `key` if it was created at `revision`: a later key of that name is another client's.
+/// Deletes `key` if it was created at `revision`: a later key of that name belongs to another campaign.
 pub(super) async fn remove(
     session: &Session<impl LockHost>,
     key: &Bytes,

@@ -86,7 +86,7 @@ impl<H: LockHost> Session<H> {
         let request = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
         loop {
             let deleted = kv::delete_range(&*self.host, &self.call, request.clone()).await;
-            // It returns no records.
+            // The request has no `prev_kv`, so the response has no records to read.
             match deleted.and_then(|reply| kv::with_header(reply.body, reply.header)) {
                 Ok(Body::DeleteRange(response)) => {
                     let deletion = KeyOperation { deleted: response.deleted, ..operations::delete(&request) };
@@ -100,8 +100,7 @@ impl<H: LockHost> Session<H> {
         }
     }
 
-    /// Takes or renews a place in a queue. Once that may be in a log, this waits for the outcome even without a caller: a key that is
-    /// created after its client got an error must be deleted.
+    /// Proposes the transaction that creates or rewrites the client's key in a queue. Once it may be in a log, this waits for the outcome even if the client is gone, because a key that is created after its client got an error must be deleted.
     pub(super) async fn write(&self, request: TxnRequest, link: &CallerLink) -> Result<TxnResponse, Error> {
         let host = &*self.host;
         apply::check::txn(&request, host.service().settings.max_txn_ops).map_err(nested)?;
@@ -140,7 +139,7 @@ impl<H: LockHost> Session<H> {
         self.finish_txn(request, KvReply { header, body: reply.body, permit: None }).await
     }
 
-    /// The response of a transaction. Records what it has written.
+    /// Completes the response of a transaction, and records its writes for the access log.
     async fn finish_txn(&self, request: &TxnRequest, reply: KvReply) -> Result<TxnResponse, Error> {
         let revision = reply.header.revision;
         let Body::Txn(response) = reply.into_whole(&*self.host, &self.call).await? else {
@@ -163,7 +162,7 @@ impl<H: LockHost> Session<H> {
         details.operations.extend(operations.into_iter().map(|one| KeyOperation { revision, ..one }));
     }
 
-    /// The places in queues of this member's calls.
+    /// The keys that this member's calls have in the queues of locks.
     pub(super) fn places(&self) -> &Places {
         &self.host.service().places
     }
@@ -178,7 +177,7 @@ impl<H: LockHost> Session<H> {
         result
     }
 
-    /// Opens a stream with these watchers. Each is canceled if the client may not read its keys, or no longer.
+    /// Opens a stream with these watchers. Each is canceled if the client lacks or loses the permission to read its keys.
     pub(super) fn watch(&self, watchers: &[WatchCreateRequest]) -> H::Watch {
         let stream = Arc::clone(&self.host).open_watch();
         for request in watchers {

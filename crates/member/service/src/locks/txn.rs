@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use crate::Error;
 
-/// Compares the revision at which `key` was created; 0 stands for a key that does not exist.
+/// Compares the revision at which `key` was created; 0 means a key that does not exist.
 pub(crate) fn created_at(key: &Bytes, revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal.into(),
@@ -41,43 +41,43 @@ pub(crate) fn has_version(key: &Bytes, version: i64) -> Compare {
 }
 
 pub(crate) fn get(key: &Bytes) -> RequestOp {
-    one(Operation::RequestRange(RangeRequest { key: key.clone(), ..RangeRequest::default() }))
+    op_of(Operation::RequestRange(RangeRequest { key: key.clone(), ..RangeRequest::default() }))
 }
 
 pub(crate) fn put(key: &Bytes, value: &Bytes, lease: i64) -> RequestOp {
     let put = PutRequest { key: key.clone(), value: value.clone(), lease, ..PutRequest::default() };
-    one(Operation::RequestPut(put))
+    op_of(Operation::RequestPut(put))
 }
 
 /// Writes `key` without changing anything but its revision.
 pub(crate) fn touch(key: &Bytes) -> RequestOp {
     let put =
         PutRequest { key: key.clone(), ignore_value: true, ignore_lease: true, ..PutRequest::default() };
-    one(Operation::RequestPut(put))
+    op_of(Operation::RequestPut(put))
 }
 
 pub(crate) fn delete(key: &Bytes) -> RequestOp {
-    one(Operation::RequestDeleteRange(DeleteRangeRequest {
+    op_of(Operation::RequestDeleteRange(DeleteRangeRequest {
         key: key.clone(),
         ..DeleteRangeRequest::default()
     }))
 }
 
-pub(crate) fn one(request: Operation) -> RequestOp {
+pub(crate) fn op_of(request: Operation) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
 /// The range of the keys below a name: their prefix, and the first key after them.
 pub(crate) fn below(name: &Bytes) -> (Bytes, Bytes) {
     let with = |last: u8| [name.as_ref(), &[last]].concat().into();
-    // The slash, and the byte after it.
+    // The range ends at the byte that follows the slash in byte order.
     (with(b'/'), with(b'/' + 1))
 }
 
 /// Counts the keys below a name.
 pub(crate) fn count(name: &Bytes) -> RequestOp {
     let (key, range_end) = below(name);
-    one(Operation::RequestRange(RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() }))
+    op_of(Operation::RequestRange(RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() }))
 }
 
 /// The key below a name that was created first.
@@ -97,7 +97,7 @@ pub(crate) fn oldest(name: &Bytes) -> RangeRequest {
 pub(crate) fn last_before(name: &Bytes, revision: i64) -> RangeRequest {
     RangeRequest {
         sort_order: SortOrder::Descend.into(),
-        // 0 would mean no bound. Revision 1 creates no key.
+        // The bound is at least 1, because 0 would mean no bound. No key is created at revision 1.
         max_create_revision: (revision - 1).max(1),
         ..oldest(name)
     }

@@ -15,16 +15,15 @@ use tokio::sync::oneshot;
 use super::{MAX_FORWARDED, Renewed, renew_as_leader};
 use crate::ServiceHost;
 use crate::consensus::read_keys;
-use crate::leases::{RETRY_INTERVAL, ask_leader};
+use crate::leases::{RETRY_INTERVAL, request_from_leader};
 
-/// The shortest time between two overlapping batches. A nearby leader responds sooner, and so gets one large batch at a time.
+/// Batches can overlap: the next one is sent before the response to the last has arrived. This is the shortest time between them. A nearby leader responds sooner than this, and so gets one large batch at a time.
 const MIN_GAP: Duration = Duration::from_millis(4);
 
-/// The gap after a batch, for each of its requests. Above this rate batches stop overlapping, because larger ones cost less CPU.
+/// The gap after a batch grows by this much for each client request in it. Under high load, batches therefore stop overlapping and grow instead, which costs less CPU.
 const GAP_PER_REQUEST: Duration = Duration::from_micros(500);
 
-/// Renewals that wait for the leader's response. Those that arrive soon after a batch has left
-/// share the next: thousands of clients may renew one lease each, all in the same moment.
+/// The renewals that wait to be forwarded. Those that arrive soon after a batch was sent share the next batch, since thousands of clients may renew one lease each at the same time.
 #[derive(Default)]
 pub(crate) struct ForwardedRenewals(Mutex<RenewalQueue>);
 
@@ -33,7 +32,7 @@ struct RenewalQueue {
     waiting: VecDeque<QueuedRenewals>,
     /// Whether a task runs [`forward`].
     is_served: bool,
-    /// The batches in flight, of all tasks.
+    /// The number of batches in flight, over all forwarding tasks.
     in_flight: u32,
 }
 
@@ -50,10 +49,10 @@ impl ForwardedRenewals {
         !std::mem::replace(&mut queue.is_served, true)
     }
 
-    /// The next renewals for one request. None if the task should end.
+    /// Removes the renewals for the next request to the leader. `None` if none wait, so the task must exit.
     fn take(&self) -> Option<Vec<QueuedRenewals>> {
         let queue = &mut *self.0.lock();
-        // Some clients have gone, or have waited for too long.
+        // Drops the renewals whose clients have disconnected or timed out.
         queue.waiting.retain(|waiting| !waiting.sender.is_closed());
         let mut leases = 0;
         let fits = |waiting: &&QueuedRenewals| {
@@ -92,12 +91,12 @@ async fn forward_batch(host: &impl ServiceHost, batch: Vec<QueuedRenewals>) {
         match host.status().is_leader() {
             _ if is_abandoned() => None,
             true => renew_as_leader(host, ids, None).await.ok(),
-            false if host.status().completes_quorum() => renew_beside_round(host, ids, limit).await,
+            false if host.status().completes_quorum() => renew_during_round(host, ids, limit).await,
             false => host.renew_at_leader(ids, None, limit).await,
         }
     };
     let renewed = loop {
-        match ask_leader(host, until, attempt).await {
+        match request_from_leader(host, until, attempt).await {
             Some(renewed) => break renewed,
             None if host.now() > until || is_abandoned() => return,
             None => _ = clock::timeout(host, RETRY_INTERVAL, host.next_leader()).await,
@@ -111,21 +110,21 @@ async fn forward_batch(host: &impl ServiceHost, batch: Vec<QueuedRenewals>) {
     }
 }
 
-/// Has the leader renew without a round, while this member's own read round confirms the term: one round trip for both.
-async fn renew_beside_round(host: &impl ServiceHost, ids: &[i64], limit: Duration) -> Option<Vec<Renewed>> {
+/// Renews at the leader without a read round there. This member's own read round runs concurrently and confirms the leader's term, so both need only one round trip. It is used if this member and the leader are a quorum.
+async fn renew_during_round(host: &impl ServiceHost, ids: &[i64], limit: Duration) -> Option<Vec<Renewed>> {
     let (term, began) = (host.status().term(), host.now());
     let mut round = pin!(maybe_done(read_keys(host)));
-    let beside = async {
+    let drive_round = async {
         round.as_mut().await;
         pending().await
     };
-    let mut renewed = clock::race(beside, host.renew_at_leader(ids, Some(term), limit)).await?;
-    // The round ends only once this member is current. If it lags, the leader confirms the renewals instead.
+    let mut renewed = clock::race(drive_round, host.renew_at_leader(ids, Some(term), limit)).await?;
+    // The round completes only once this member has caught up. If this member lags, the renewal is repeated, and the leader runs the round instead.
     clock::timeout(host, host.now() - began + RETRY_INTERVAL, round.as_mut()).await;
     if !matches!(round.take_output(), Some(Ok(()))) || host.status().term() != term {
         return host.renew_at_leader(ids, None, limit).await;
     }
-    // The leader may not have applied a revocation yet that a client already knows of.
+    // The leader may not yet have applied a revocation that a client already knows of. This member has, after its round, so it checks that each lease still exists.
     let lessor = host.shared().lessor.lock();
     for (id, renewed) in
         ids.iter().zip(&mut renewed).filter(|(_, renewed)| matches!(renewed, Renewed::For(_)))

@@ -1,13 +1,10 @@
 //! Slows a tenant that writes faster than its rate, or whose old versions are about to fill the database.
 //!
-//! **Space.** Tenants may fill 95% of the database, less a *margin* each. A tenant is slowed when twice its margin is left, and
-//! refused at its margin. That is a tenth of the database for the tenant with the most old versions for its quota, and less in
-//! proportion for the others, so two runaways cannot take turns at being second. It is at most half of the tenant's old versions:
-//! a database that is full of existing keys slows nobody.
+//! **Space.** Tenants may fill 95% of the database's quota. Each tenant has a *margin*: its writes are slowed when less than twice its margin is left, and refused when only its margin is left. The tenant with the most old versions relative to its quota has a margin of a tenth of the database. The margins of the others are smaller in proportion, so a second tenant that also writes too much is stopped as well. A margin is at most half the size of the tenant's old versions, so a database that is full of live keys slows no tenant.
 //!
-//! **Write rate.** A tenant's writes are measured in the index, so those through other members count too.
+//! **Write rate.** A tenant's writes are measured in the index, so writes through other members count too.
 //!
-//! Under both limits, small writes have an allowance of their own, so that a control plane keeps its Leases.
+//! Under both limits, small writes have an allowance of their own, so that a Kubernetes control plane can still renew its Lease objects.
 
 use std::time::Duration;
 
@@ -19,28 +16,28 @@ use parking_lot::Mutex;
 use super::Limit;
 use crate::ServiceHost;
 
-/// A write that would have to wait longer is refused. etcdctl waits five seconds for a response.
+/// The longest delay of a write. One that would have to wait longer is refused, since etcdctl waits only five seconds for a response.
 pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(2);
 
-/// A burst may have the bytes of so many seconds.
+/// A tenant may write this many seconds' worth of its rate in one burst.
 const BURST_SECONDS: f64 = 10.0;
 
 /// The most bytes of a small write. A Lease of Kubernetes has less than half of that.
 const SMALL_WRITE: u64 = 2_048;
 
-/// The allowance for small writes would fill the database in so many seconds. Kubernetes frees a version within 600.
+/// Sets the allowance for small writes: at that rate, they would fill the free space in this many seconds. Kubernetes compacts an old version within 600 seconds.
 const FILL_SECONDS: u64 = 1_800;
 
-/// Clients spread their writes over about so many members, and each member sees only its own in flight.
+/// The assumed number of members over which clients spread their writes. Each member sees only its own writes in flight.
 const MEMBERS: u64 = 3;
 
-/// A write, for one of its tenants.
+/// A write that is to be admitted, as seen by one of the tenants that it affects.
 pub(super) struct Attempt {
     pub(super) bytes: u64,
     /// The bytes of the tenant's other writes that this process has admitted, and not applied yet.
     pub(super) in_flight: u64,
     pub(super) waited: Duration,
-    /// The wait that counts for lack of space.
+    /// The time that counts as already waited for the limit on space. It is [`LONGEST_WAIT`] if kept history can still be removed.
     pub(super) waited_for_space: Duration,
     /// Whether a write rate applies.
     pub(super) has_rate: bool,
@@ -52,7 +49,7 @@ pub(super) struct Throttle(Mutex<Recent>);
 
 #[derive(Default)]
 struct Recent {
-    /// The prefix and the rate at the last measurement, and the bytes of the versions then.
+    /// The tenant's prefix, its write rate, and the bytes of all its versions at the last measurement.
     measured: Option<(Bytes, u64, u64)>,
     all: Bucket,
     small: Bucket,
@@ -66,8 +63,7 @@ struct Bucket {
 }
 
 impl Bucket {
-    /// Drains `rate` bytes per second until `now`. Returns whether the rest and `in_flight` are less than a burst. That
-    /// grows with the time that a write has `waited`, so that older writes go first.
+    /// Drains `rate` bytes per second until `now`. Returns whether the remaining bytes plus `in_flight` fit into one burst. The allowed burst grows with the time that the write has `waited`, so that older writes go first.
     fn has_room(&mut self, now: Duration, rate: u64, in_flight: u64, waited: Duration) -> bool {
         let elapsed = now.saturating_sub(std::mem::replace(&mut self.drained_at, now));
         self.bytes = (self.bytes - rate as f64 * elapsed.as_secs_f64()).max(0.0);
@@ -84,7 +80,7 @@ impl Throttle {
         tenant: &Tenant,
         attempt: &Attempt,
     ) -> Result<(), Limit> {
-        // A quick member fills its share a second time while the writes of the others are still on their way.
+        // The bytes in flight are multiplied by the members, and doubled: a fast member can admit a second round of writes before those of the others are applied.
         let pending = attempt.bytes + 2 * MEMBERS * attempt.in_flight;
         let (limit, allowance) = if attempt.waited_for_space < delay_for_space(host, all, tenant, pending) {
             let free = host.shared().quota.limit().unwrap_or(0).saturating_sub(host.bytes_in_use());
@@ -114,7 +110,7 @@ impl Throttle {
         let sizes = host.shared().store.sizes(&KeyRange::prefix(&tenant.prefix));
         let written = sizes.version_bytes.saturating_sub(sizes.deleted_bytes);
         match recent.measured.replace((tenant.prefix.clone(), tenant.write_rate, written)) {
-            // A compaction hides the writes between two measurements.
+            // A compaction between two measurements shrinks the versions, so the writes of that interval may go uncounted.
             Some((prefix, rate, before)) if prefix == tenant.prefix && rate == tenant.write_rate => {
                 recent.all.bytes += written.saturating_sub(before) as f64;
             }
@@ -135,33 +131,33 @@ pub(super) fn delay_for_space(
     if planted::is("runaway-not-slowed") {
         return Duration::ZERO;
     }
-    let holding = |tenant: &Tenant, pending: u64| Holding {
+    let old_versions = |tenant: &Tenant, pending: u64| OldVersions {
         old_bytes: host.shared().store.sizes(&KeyRange::prefix(&tenant.prefix)).old_bytes() + pending,
         quota: tenant.quota,
     };
-    let all = all.iter().map(|other| holding(other, 0));
-    delay(capacity, host.bytes_in_use() + pending, || holding(tenant, pending), all)
+    let all = all.iter().map(|other| old_versions(other, 0));
+    delay(capacity, host.bytes_in_use() + pending, || old_versions(tenant, pending), all)
 }
 
-/// The old versions of a tenant.
+/// The bytes of a tenant's old versions, and its quota.
 #[derive(Clone, Copy)]
-struct Holding {
+struct OldVersions {
     old_bytes: u64,
     quota: u64,
 }
 
-impl Holding {
+impl OldVersions {
     fn ratio(self) -> f64 {
         self.old_bytes as f64 / self.quota as f64
     }
 }
 
-/// The rule for space. It measures tenants only as far as necessary, and none while there is room.
+/// Computes the delay by the rule for space in the module's header. `own` and `all` are lazy, so that no tenant is measured while there is enough room.
 fn delay(
     capacity: u64,
     used: u64,
-    own: impl FnOnce() -> Holding,
-    all: impl Iterator<Item = Holding>,
+    own: impl FnOnce() -> OldVersions,
+    all: impl Iterator<Item = OldVersions>,
 ) -> Duration {
     let left = (capacity - capacity / 20).saturating_sub(used);
     let widest_margin = capacity / 10;
@@ -172,11 +168,11 @@ fn delay(
         return Duration::MAX;
     }
     let own = own();
-    let matters = |holding: &Holding| holding.old_bytes > left;
+    let matters = |old_versions: &OldVersions| old_versions.old_bytes > left;
     if !matters(&own) {
         return Duration::ZERO;
     }
-    let highest = all.filter(matters).map(Holding::ratio).fold(own.ratio(), f64::max);
+    let highest = all.filter(matters).map(OldVersions::ratio).fold(own.ratio(), f64::max);
     let margin = (widest_margin as f64 * own.ratio() / highest).min(own.old_bytes as f64 / 2.0);
     let pressure = 2.0 - left as f64 / margin;
     if pressure >= 1.0 { Duration::MAX } else { LONGEST_WAIT.mul_f64(pressure.max(0.0)) }
@@ -187,8 +183,8 @@ mod tests {
     use super::*;
 
     /// What happens to each tenant, given by its old bytes and its quota, in a database of 1,000 bytes.
-    fn verdicts<const N: usize>(used: u64, tenants: [(u64, u64); N]) -> [&'static str; N] {
-        let all = tenants.map(|(old_bytes, quota)| Holding { old_bytes, quota });
+    fn outcomes<const N: usize>(used: u64, tenants: [(u64, u64); N]) -> [&'static str; N] {
+        let all = tenants.map(|(old_bytes, quota)| OldVersions { old_bytes, quota });
         all.map(|own| match delay(1_000, used, || own, all.into_iter()) {
             Duration::ZERO => "passes",
             Duration::MAX => "refused",
@@ -197,27 +193,27 @@ mod tests {
     }
 
     #[test]
-    fn the_tenant_with_the_most_old_versions_for_its_quota_is_slowed_and_then_refused() {
-        assert_eq!(verdicts(750, [(700, 100), (10, 100)]), ["passes", "passes"]);
-        assert_eq!(verdicts(760, [(710, 100), (10, 100)]), ["slowed", "passes"]);
-        assert_eq!(verdicts(851, [(800, 100), (10, 100)]), ["refused", "passes"]);
-        assert_eq!(verdicts(851, [(300, 50), (500, 500)]), ["refused", "passes"]);
-        assert_eq!(verdicts(851, [(700, 500), (50, 1)]), ["refused", "passes"], "too small to matter");
+    fn the_tenant_with_most_old_versions_is_slowed_then_refused() {
+        assert_eq!(outcomes(750, [(700, 100), (10, 100)]), ["passes", "passes"]);
+        assert_eq!(outcomes(760, [(710, 100), (10, 100)]), ["slowed", "passes"]);
+        assert_eq!(outcomes(851, [(800, 100), (10, 100)]), ["refused", "passes"]);
+        assert_eq!(outcomes(851, [(300, 50), (500, 500)]), ["refused", "passes"]);
+        assert_eq!(outcomes(851, [(700, 500), (50, 1)]), ["refused", "passes"], "too small to matter");
     }
 
     #[test]
-    fn several_runaways_leave_room_for_the_others() {
-        assert_eq!(verdicts(860, [(420, 100), (410, 100), (10, 100)]), ["refused", "refused", "passes"]);
-        assert_eq!(verdicts(940, [(830, 100), (90, 100), (10, 100)]), ["refused", "refused", "passes"]);
+    fn several_runaway_tenants_leave_room_for_the_others() {
+        assert_eq!(outcomes(860, [(420, 100), (410, 100), (10, 100)]), ["refused", "refused", "passes"]);
+        assert_eq!(outcomes(940, [(830, 100), (90, 100), (10, 100)]), ["refused", "refused", "passes"]);
     }
 
     #[test]
-    fn existing_keys_slow_nobody_and_leave_room_for_small_writes() {
-        assert_eq!(verdicts(940, [(10, 900), (0, 900)]), ["passes", "passes"]);
-        assert_eq!(verdicts(950, [(10, 900), (0, 900)]), ["refused", "refused"]);
+    fn live_keys_slow_no_tenant_and_leave_room_for_small_writes() {
+        assert_eq!(outcomes(940, [(10, 900), (0, 900)]), ["passes", "passes"]);
+        assert_eq!(outcomes(950, [(10, 900), (0, 900)]), ["refused", "refused"]);
     }
 
-    /// The busy client always tries first, and each of its writes takes 750 ms of the rate.
+    /// The busy client always tries first, and each of its writes uses 750 ms' worth of the rate.
     #[test]
     fn a_busy_client_does_not_overtake_a_waiting_write_until_that_is_refused() {
         let (mut bucket, mut clients) =

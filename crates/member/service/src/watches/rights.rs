@@ -1,8 +1,6 @@
-//! Ends open watches whose users may no longer read their keys.
+//! Cancels open watches whose users may no longer read their keys.
 //!
-//! Each runtime thread knows the users of its watch streams. After a change of users and roles it checks all streams once,
-//! some at a time, so that other clients are served in between. A stream sends nothing before it was checked, so that no
-//! event follows the loss of a permission. Watchers are checked only if their user may read other keys than before.
+//! Each shard knows the users of its watch streams. After a change of users or roles it checks all streams once, which is a *round* here. A round proceeds in steps, so that other clients are served in between. A stream sends nothing until it has been checked, so no event follows the loss of a permission. The watchers of a stream are checked only if the set of keys that its user may read has changed.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -12,13 +10,13 @@ use std::task::Waker;
 use auth::{Auth, Identity, Readable};
 use watch::{Hub, StreamId};
 
-/// The reason in the last response of such a watch, as Go prints a status.
+/// The cancel reason of a watch that has lost its permission, in the format in which Go prints a gRPC status.
 const REVOKED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
-/// The streams and watchers that are checked in one step, which takes less than a millisecond.
+/// How many streams and watchers are checked in one step, which takes less than a millisecond.
 const STEP: usize = 1_000;
 
-/// Those of a stream that has something to send. If it has more, it waits for its turn.
+/// How many watchers are checked at once for a stream that has something to send. A stream with more watchers waits for the round to reach it.
 const STEP_BEFORE_SENDING: usize = 100;
 
 /// The users of one thread's watch streams.
@@ -26,11 +24,11 @@ pub struct WatchRights {
     reason: Arc<str>,
     /// [`Auth::changes`] when the last round through all streams began.
     seen: u64,
-    /// The number of streams that the round has not checked yet. They follow `last`, in a circle.
+    /// The number of streams that the round has not checked yet. They are the streams after `last` in ID order, wrapping around at the end.
     left: usize,
     last: Option<StreamId>,
     users: BTreeMap<Identity, User>,
-    streams: BTreeMap<StreamId, Open>,
+    streams: BTreeMap<StreamId, OpenStream>,
 }
 
 struct User {
@@ -41,13 +39,13 @@ struct User {
 }
 
 /// A stream with watchers.
-struct Open {
+struct OpenStream {
     user: Identity,
-    /// What the user may read, as far as this stream knows.
+    /// The user's readable keys, against which this stream was last checked or is being checked.
     readable: Readable,
-    /// The first watcher that may not be permitted by that.
+    /// The ID of the first watcher that has not been checked against `readable` yet; `None` if all have.
     unchecked: Option<i64>,
-    /// The task that has something to send, once all are checked.
+    /// The task to wake once all watchers are checked, because it has something to send.
     waker: Option<Waker>,
 }
 
@@ -59,7 +57,7 @@ impl Default for WatchRights {
 }
 
 impl WatchRights {
-    /// Begins another round if users or roles have changed. It is done by [`WatchRights::continue_round`].
+    /// Begins another round if users or roles have changed. [`WatchRights::continue_round`] then performs it.
     pub fn begin_round(&mut self, auth: &Auth) {
         let changes = auth.changes();
         if self.seen != changes {
@@ -76,8 +74,8 @@ impl WatchRights {
     pub fn continue_round(&mut self, auth: &Auth, hub: &mut Hub, revision: i64) {
         let mut budget = STEP;
         while self.left > 0 && budget > 0 {
-            let behind_last = (self.last.map_or(Unbounded, Excluded), Unbounded);
-            let next = self.streams.range(behind_last).next().or_else(|| self.streams.first_key_value());
+            let after_last = (self.last.map_or(Unbounded, Excluded), Unbounded);
+            let next = self.streams.range(after_last).next().or_else(|| self.streams.first_key_value());
             let Some((&stream, _)) = next else {
                 self.left = 0;
                 return;
@@ -141,7 +139,7 @@ impl WatchRights {
         open.unchecked.is_none()
     }
 
-    /// From now on, a stream has the watchers of this user. Returns what the user may read.
+    /// Sets the user who owns the watchers of a stream. Returns the keys that the user may read.
     pub fn set_user(&mut self, auth: &Auth, stream: StreamId, identity: Identity) -> Readable {
         if self.streams.get(&stream).is_none_or(|open| open.user != identity) {
             let had_other = self.remove(stream);
@@ -150,11 +148,11 @@ impl WatchRights {
             user.streams += 1;
             let readable = user.readable(auth, &identity).clone();
             let unchecked = had_other.then_some(i64::MIN);
-            let open = Open { user: identity.clone(), readable, unchecked, waker: None };
+            let open = OpenStream { user: identity.clone(), readable, unchecked, waker: None };
             self.streams.insert(stream, open);
             self.left = match had_other {
                 true => self.streams.len(),
-                // It may come before others that the round has not checked yet.
+                // The new stream may sort before streams that the current round has not checked yet, so the round must visit one more.
                 false => self.left + usize::from(self.left > 0),
             };
         }
@@ -163,7 +161,7 @@ impl WatchRights {
 
     /// Forgets a stream. False if it is unknown.
     pub fn remove(&mut self, stream: StreamId) -> bool {
-        let Some(Open { user: identity, .. }) = self.streams.remove(&stream) else { return false };
+        let Some(OpenStream { user: identity, .. }) = self.streams.remove(&stream) else { return false };
         if let Some(user) = self.users.get_mut(&identity) {
             user.streams -= 1;
             if user.streams == 0 {
@@ -176,7 +174,7 @@ impl WatchRights {
 
 impl User {
     fn new(auth: &Auth, identity: &Identity) -> Self {
-        // The number is read first: after a change in between, the keys are determined again.
+        // The counter is read first, so that a change between the two reads causes the keys to be determined again.
         let seen = auth.changes();
         Self { seen, readable: auth.read(|store| store.readable(identity)), streams: 0 }
     }
@@ -243,7 +241,7 @@ mod tests {
         }
     }
 
-    fn look_at_all(rights: &mut WatchRights, auth: &Auth, hub: &mut Hub) {
+    fn check_all(rights: &mut WatchRights, auth: &Auth, hub: &mut Hub) {
         rights.begin_round(auth);
         while rights.has_more() {
             rights.continue_round(auth, hub, 1);
@@ -259,7 +257,7 @@ mod tests {
 
     /// Puts of other clients are applied between two steps.
     #[test]
-    fn many_watches_lose_their_right_in_steps_and_get_no_event_meanwhile() {
+    fn many_watches_are_revoked_in_steps_without_leaking_events() {
         const WATCHES: usize = 10 * STEP;
         let auth = Auth::new(Store::default(), Duration::from_secs(300));
         auth.change(|store| store.add_role("reads")).unwrap();
@@ -277,7 +275,7 @@ mod tests {
             let key = if number.is_multiple_of(2) { "a" } else { "b" };
             hub.create(stream, watch::WatchRequest::new(KeyRange::Key(key.into())), 1);
         }
-        look_at_all(&mut rights, &auth, &mut hub);
+        check_all(&mut rights, &auth, &mut hub);
 
         revoke(&auth, "reads", "a");
         assert!(!rights.is_settled(&auth) && !rights.may_send(&auth, &mut hub, stream, 1, waker));
@@ -296,7 +294,7 @@ mod tests {
         assert_eq!(hub.counts().watchers, WATCHES / 2, "those of the other key go on");
     }
 
-    /// A hundred thousand watches of a thousand users. What a change costs must not depend on those that it does not concern.
+    /// A hundred thousand watches of a thousand users. The cost of a change must not depend on the watches that it does not affect.
     #[test]
     fn only_the_streams_of_affected_users_are_touched_by_a_change() {
         const STREAMS: usize = 100_000;
@@ -324,7 +322,7 @@ mod tests {
             streams.push(stream);
         }
         let mut woken = Vec::new();
-        look_at_all(&mut rights, &auth, &mut hub);
+        check_all(&mut rights, &auth, &mut hub);
         hub.take_woken(&mut woken);
         assert_eq!(woken.len(), STREAMS, "all were created");
         for stream in &streams {
@@ -334,13 +332,13 @@ mod tests {
         grant(&auth, "many", "b");
         add_user(&auth, "new", "one");
         assert!(!rights.is_settled(&auth));
-        look_at_all(&mut rights, &auth, &mut hub);
+        check_all(&mut rights, &auth, &mut hub);
         woken.clear();
         hub.take_woken(&mut woken);
         assert_eq!((woken.len(), hub.counts().watchers), (0, STREAMS));
 
         revoke(&auth, "one", "a");
-        look_at_all(&mut rights, &auth, &mut hub);
+        check_all(&mut rights, &auth, &mut hub);
         hub.take_woken(&mut woken);
         assert_eq!((woken.len(), hub.counts().watchers), (STREAMS / USERS, STREAMS - STREAMS / USERS));
         let end = hub.next(woken[0], &Nothing).unwrap().unwrap().to_message();

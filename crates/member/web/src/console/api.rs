@@ -24,11 +24,10 @@ pub(crate) const PREFIX: &str = api::access::Route::ConsoleApi.path();
 
 const MARKER: &str = "cairn-console";
 
-/// Edits are transactions that compare the key's revision. A new key with a TTL also needs a lease, and a lock is released by
-/// revoking one.
+/// The paths that change data. Edits are transactions that compare the key's revision. A new key with a TTL also needs a lease, and a lock is released by revoking its lease.
 const WRITES: [&str; 3] = ["kv/txn", "lease/grant", "lease/revoke"];
 
-/// What decides about a request, besides the request itself.
+/// The facts about the member and the connection that [`translate`] needs.
 #[derive(Clone, Copy)]
 pub(crate) struct Context<'a> {
     /// `--enable-console-writes`.
@@ -45,8 +44,7 @@ pub(crate) struct Context<'a> {
     pub(crate) outage: Option<&'a [String]>,
 }
 
-/// While a member has no leader, the IDs of those that are not connected to it. They explain why a sign-in fails, so they are sent
-/// without one. `/metrics` has them too, unlike names and URLs.
+/// While a member has no leader, returns the IDs of the members that are not connected to it. They explain why signing in fails, so they are sent without a login. That reveals nothing new, because `/metrics` has these IDs too. Names and URLs are not sent.
 pub(crate) fn outage(member: &Member) -> Option<Vec<String>> {
     let is_missing =
         |id: u64| id != member.id() && !member.replication.is_replica() && member.active_since(id).is_none();
@@ -99,13 +97,12 @@ pub(crate) fn translate(request: &mut Request<()>, context: Context<'_>) -> Opti
     None
 }
 
-/// Whether a request that [`translate`] has passed asks for the log.
+/// Whether a request that [`translate`] has rewritten is for the `Log` RPC.
 pub(crate) fn is_for_log(request: &Request<()>) -> bool {
     request.uri().path().strip_prefix(json::PREFIX) == api::Method::Log.json_paths().first().copied()
 }
 
-/// Whether the connection appears to be the browser's own. A proxy's certificate must not sign in all of its clients. Browsers
-/// use HTTP/2 over TLS, and a proxy that does so can pass gRPC too, for which its certificate counts anyway.
+/// Whether the connection appears to come directly from the browser, because a proxy's certificate must not sign in all of the proxy's clients. Browsers use HTTP/2 over TLS. A proxy that does so too, and adds no header, gains nothing here: it could also pass gRPC, for which its certificate counts anyway.
 fn is_direct(request: &Request<()>) -> bool {
     request.version() == Version::HTTP_2 && !has_proxy_header(request)
 }

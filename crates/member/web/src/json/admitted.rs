@@ -17,25 +17,25 @@ use tonic::Status;
 use crate::json::split::Text;
 use crate::json::translate;
 
-/// A body of at most so many bytes needs no reservation.
+/// A body of at most this many bytes needs no reservation.
 const SHORT: usize = 4 << 10;
 
 /// The copies of a request that exist at a time: as text, parsed and encoded, and later as an entry and in the WAL's buffer.
 const COPIES: usize = 3;
 
-/// Parsing takes about as long as visiting one key for so many bytes of text and of the parsed form.
+/// Parsing this many bytes, of the text and of the parsed form together, costs about as much as visiting one key.
 const BYTES_PER_KEY: usize = 50;
 
-/// A value that takes longer is parsed on another thread: about a millisecond.
+/// A value that costs more keys than this, which is about a millisecond, is parsed on another thread.
 const LONG_PARSE_KEYS: usize = 20_000;
 
-/// The sender of a request. Its user is not known yet.
+/// The sender of a request, as the budget knows it. The user is empty, because it is not identified yet.
 pub(super) fn client(request: &http::Request<()>) -> Client {
     let connection = request.extensions().get().cloned().unwrap_or_else(|| Connection::new(String::new()));
     Client { connection, user: String::new(), class: Class::Normal }
 }
 
-/// The encoded message of a value. A long one is parsed on another thread, once `reservation` has room for its parsed form.
+/// Converts a JSON value to an encoded message. A long value is parsed on another thread, once `reservation` has room for its parsed form.
 pub(super) async fn parse(
     (budget, client): (&Budget, &Client),
     reservation: &Reservation,
@@ -82,11 +82,11 @@ pub(super) type Reservation = Arc<Mutex<Permit>>;
 
 /// The body of a request with one value, which is read only as far as there is memory for it.
 pub(super) struct Admitted<B> {
-    /// None while it waits, and after a refusal.
+    /// The body, or None while the request waits for memory, and after a refusal.
     body: Option<B>,
     budget: Budget,
     client: Client,
-    /// The length of the body if it is known, else the longest value.
+    /// The length of the body if it is known, and otherwise the limit for a value.
     length: usize,
     received: usize,
     state: State<B>,
@@ -95,13 +95,13 @@ pub(super) struct Admitted<B> {
 
 enum State<B> {
     Short,
-    /// With the frame that made the body long.
+    /// The request waits for memory. The frame is the one that has made the body longer than [`SHORT`].
     Waiting(BoxFuture<'static, Result<(Permit, Option<B>), Overloaded>>, Option<Frame<Bytes>>),
     Reserved(transport::Upload),
 }
 
 impl<B: Body + Send + 'static> Admitted<B> {
-    /// For a value of up to `limit` bytes.
+    /// Wraps the body of a request whose value may have up to `limit` bytes.
     pub(super) fn new(body: B, client: Client, budget: &Budget, limit: usize) -> (Self, Reservation) {
         let length = body.size_hint().upper().map_or(limit, |length| limit.min(length as usize));
         let (state, reservation) = (State::Short, Reservation::default());
@@ -126,7 +126,7 @@ impl<B: Body + Send + 'static> Admitted<B> {
                 Some(Some(body)) => {
                     transport::wait_for_memory((&budget, &client.connection), body, length, memory).await??
                 }
-                // A WebSocket shares its connection with no other request.
+                // The body comes from a WebSocket, which can simply wait, because it shares its connection with no other request.
                 _ => memory.await?,
             };
             Ok((permit, body))
@@ -179,7 +179,7 @@ where
 }
 
 impl<B> Drop for Admitted<B> {
-    /// The value is complete, and may be shorter than was assumed.
+    /// Shrinks the reservation to the bytes received, since the value may be shorter than was assumed.
     fn drop(&mut self) {
         self.reservation.lock().resize(COPIES * self.received.min(self.length));
     }

@@ -4,8 +4,7 @@
 //! So a response is converted in short steps, and only while the socket has room. Its piece of protobuf is kept meanwhile, which
 //! lets the budget see that the client holds memory.
 //!
-//! A response is one chunk of HTTP/1.1 or one frame of a WebSocket, which begin with their length. So a response of several steps is
-//! converted twice, and the first pass only counts its text. If it is not in memory as a whole, `grpc` sends it twice.
+//! A response is one chunk of HTTP/1.1 or one frame of a WebSocket, and both begin with their length. So a response of several steps is converted twice, and the first pass only measures its text. If the response is not in memory as a whole, `grpc` sends it twice, the first time as a preview.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -35,20 +34,20 @@ const METADATA: &str = "grpc-metadata-";
 /// As in etcd, marks calls of the gateway for the services.
 const GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
 
-/// Whom a proxy before this member speaks for.
+/// The header in which a proxy in front of this member names the original client.
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// The header with the timeout of a call, as for gRPC clients.
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
-/// The bytes of protobuf that are converted in one step, and the same while memory is scarce.
+/// The bytes of protobuf that are converted in one step. `SHORT_STEP` applies while memory is scarce.
 const STEP: usize = 16 << 10;
 const SHORT_STEP: usize = 4 << 10;
 
-/// After the text of so many steps, the connection writes to its socket.
+/// After the text of this many steps, the task yields, so that the connection writes to its socket.
 const STEPS_PER_WRITE: usize = 2;
 
-/// Converting so many bytes takes about as long as visiting one key, if the messages are short.
+/// Converting this many bytes costs about as much as visiting one key, if the messages are short.
 const BYTES_PER_KEY: usize = 8;
 
 /// The bytes before each message of a stream of responses: a flag, and the length.
@@ -125,12 +124,12 @@ fn timeout(value: &HeaderValue) -> Result<Option<Duration>, Status> {
     parsed.ok_or_else(|| Status::invalid_argument(format!("invalid grpc-timeout: {text}")))
 }
 
-/// The metadata of a call from the headers of the HTTP request: the token, who calls, and headers with the prefix for metadata.
+/// Builds the metadata of a call from the headers of the HTTP request: the token, the headers that identify the client, and those with the prefix [`METADATA`].
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
         let name = match name.as_str().strip_prefix(METADATA) {
-            // These describe gRPC's encoding.
+            // These headers describe gRPC's own encoding, which a JSON client must not set.
             Some(name) if name.starts_with("grpc-") || name == "content-type" || name == "te" => continue,
             Some(name) => HeaderName::from_bytes(name.as_bytes()).ok(),
             None => [AUTHORIZATION, USER_AGENT, FORWARDED_FOR].into_iter().find(|known| known == name),
@@ -139,7 +138,7 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
             metadata.append(name, value.clone());
         }
     }
-    // Marks that the certificate of the connection does not count.
+    // This header makes the services ignore the certificate of the connection.
     metadata.insert(GATEWAY, headers.get(ACCEPT).cloned().unwrap_or(HeaderValue::from_static("*/*")));
     metadata
 }
@@ -147,25 +146,25 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
 /// The JSON of a response, or a part of that of a long one.
 pub(super) struct Piece {
     pub(super) text: Vec<u8>,
-    /// Whether the response ends with it.
+    /// Whether this is the last piece of its response.
     pub(super) is_last: bool,
     /// The bytes of the whole response, if it was measured and this is its first piece.
     pub(super) total: Option<usize>,
 }
 
-/// The first pass over a response.
+/// The state of the first pass over a response, which measures its text.
 #[derive(Default)]
 struct Measurement {
-    /// The bytes of its text so far.
+    /// The bytes of text so far.
     text: usize,
-    /// The length, the buffer and the source at its start. None for a preview, after which the response comes again.
+    /// The `length`, `buffer` and `source` at the start of the response, from which the second pass begins. It is None for a preview, because `grpc` then sends the response again.
     start: Option<(usize, BytesMut, Bytes)>,
 }
 
 /// The responses of a call as JSON. Dropping this cancels the call.
 pub(super) struct JsonResponses {
     kind: Kind,
-    /// For a long response that has begun.
+    /// The converter of the long response that is in progress, if there is one.
     converter: Option<Converter>,
     pub(super) chunk: Option<LongChunk>,
     pub(super) frame: Option<LongFrame>,
@@ -173,9 +172,9 @@ pub(super) struct JsonResponses {
     /// The bytes of text of the next response, once it is measured.
     total: Option<usize>,
     refused: Option<Status>,
-    /// None once it has ended.
+    /// The stream of responses from `grpc`, or None once it has ended.
     body: Option<Body>,
-    /// What is left of its last piece. Even an empty slice holds the reservation of the piece.
+    /// The unread rest of the body's last piece. Even an empty slice holds the reservation of the piece.
     source: Bytes,
     /// The bytes that were taken from the source and are not converted.
     buffer: BytesMut,
@@ -219,7 +218,7 @@ impl JsonResponses {
         self.chunk.is_some() || self.frame.is_some()
     }
 
-    /// The next piece; an error is the last.
+    /// The next piece of JSON. No piece follows an error.
     pub(super) async fn next(&mut self) -> Option<Result<Piece, Status>> {
         std::future::poll_fn(|context| self.poll_next(context)).await
     }
@@ -296,7 +295,7 @@ impl JsonResponses {
         Poll::Ready(())
     }
 
-    /// The next piece that the buffer yields, beside those of a first pass.
+    /// The next piece that the buffer yields. The pieces of a first pass are only measured, and not returned.
     fn next_piece(&mut self) -> Result<Option<Piece>, Status> {
         while let Some(text) = self.convert()? {
             let is_last = self.converter.is_none();
@@ -314,8 +313,7 @@ impl JsonResponses {
         Ok(None)
     }
 
-    /// Converts the start of the buffer: a short message if it is complete, or what there is of a long one. Messages are not
-    /// compressed, since the call did not accept it.
+    /// Converts the start of the buffer: a short message if it is complete, or the available part of a long one. Messages are never compressed, because the gateway's calls do not accept compression.
     fn convert(&mut self) -> Result<Option<Vec<u8>>, Status> {
         let mut text = Vec::new();
         if self.converter.is_none() {
@@ -335,7 +333,8 @@ impl JsonResponses {
                 return Ok(None);
             };
             let is_unmeasured = self.is_measured() && self.measurement.is_none() && self.total.is_none();
-            if is_unmeasured && (buffered + 1..=buffered + self.source.len()).contains(&length) {
+            let ends_in_source = (buffered + 1..=buffered + self.source.len()).contains(&length);
+            if is_unmeasured && ends_in_source {
                 let start = Some((length, self.buffer.clone(), self.source.clone()));
                 self.measurement = Some(Box::new(Measurement { text: 0, start }));
             }
@@ -350,7 +349,7 @@ impl JsonResponses {
             self.converter = None;
         }
         if self.buffer.is_empty() {
-            // It would keep the memory of the message.
+            // The empty buffer is replaced, because it would keep the memory of the message.
             self.buffer = BytesMut::new();
         }
         self.gathered += text.len();

@@ -1,8 +1,6 @@
 //! Both directions of a WebSocket, for one task. A long message is one frame, which is sent while it is produced.
 //!
-//! The library accepts only whole messages, so this writes the frames itself (RFC 6455, section 5.2). The
-//! library writes while it reads, to answer pings. So reading pauses during a frame, and what the library has queued
-//! is flushed before one begins.
+//! The WebSocket library sends only whole messages, so this module writes the frames itself (RFC 6455, section 5.2). The library also writes while it reads, in order to respond to pings. So reading pauses during a frame, and the library's queue is flushed before a frame begins.
 
 use std::future::poll_fn;
 use std::io;
@@ -21,10 +19,10 @@ use crate::json::metered::Metered;
 
 type Stream = WebSocketStream<Metered>;
 
-/// The first byte of a frame that is a whole text message.
+/// The first byte of a frame that contains a whole text message: the FIN bit and the text opcode.
 const WHOLE_TEXT: u8 = 0x81;
 
-/// An extension of a call over a WebSocket, by which the body of its response announces a message of several parts.
+/// An extension of a call over a WebSocket. Through it, the response body announces the length of a message that it yields in several parts.
 #[derive(Clone, Default)]
 pub(super) struct LongFrame(Arc<Mutex<Option<usize>>>);
 
@@ -72,7 +70,7 @@ impl Duplex {
         self.stream.lock().get_ref().is_refused()
     }
 
-    /// Sends a text message, or its next part. The first of several parts comes with the `length` of all.
+    /// Sends a text message, or its next part. The first of several parts must come with the `length` of the whole message.
     pub(super) async fn send(&self, text: Bytes, length: Option<usize>) -> Result<(), Error> {
         let mut rest = text;
         if self.left.load(Ordering::Relaxed) == 0 {
@@ -97,7 +95,7 @@ impl Duplex {
             }
             ready!(Pin::new(stream.get_mut()).poll_flush(context))?;
             self.left.store(left, Ordering::Relaxed);
-            // For the reader, which may have paused.
+            // Wakes the task for its reader, which may have paused during the frame.
             context.waker().wake_by_ref();
             Poll::Ready(Ok(()))
         })

@@ -1,12 +1,11 @@
-//! Accepts base64 with line ends, and whole numbers with a point or an exponent, as some languages write them.
+//! Accepts two forms of JSON that some languages write: base64 with line breaks, and whole numbers in strings with a decimal point or an exponent.
 //!
-//! The library that parses requests does not accept these. If it refuses a request, such values are rewritten in its form,
-//! and it parses the request again.
+//! `prost-reflect`, which parses requests, accepts neither. If it refuses a request, such values are rewritten in its form, and the request is parsed again.
 
 use prost_reflect::{Kind, MessageDescriptor};
 use serde_json::{Map, Value};
 
-/// Rewrites such values in a message of this kind. True if there was one.
+/// Rewrites all such values in a message of the type `kind`. Returns true if there was one.
 pub(super) fn rewrite(kind: &MessageDescriptor, message: &mut Value) -> bool {
     message.as_object_mut().is_some_and(|fields| rewrite_fields(kind, fields))
 }
@@ -55,7 +54,7 @@ fn whole(text: &str) -> Option<String> {
     let (before, behind) = number.split_once('.').unwrap_or((number, ""));
     let is_number =
         !before.is_empty() && before.bytes().chain(behind.bytes()).all(|byte| byte.is_ascii_digit());
-    // No number that fits has more than twenty digits.
+    // The exponent is limited, because a 64-bit number has at most twenty digits.
     let exponent: i32 =
         exponent.parse().ok().filter(|exponent| is_number && (-20..=20).contains(exponent))?;
     let mut digits = format!("{before}{behind}");

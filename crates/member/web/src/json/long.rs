@@ -1,13 +1,12 @@
 //! Converts a long message to JSON piece by piece, while it arrives.
 //!
-//! A long message is a list of short ones, perhaps inside others. So a short field is written once it is complete, and a long
-//! message or value as far as it has arrived. No value is ever whole in memory.
+//! A long message mostly consists of short ones, which may be nested. So a short field is written once it is complete, and a long message or value as far as it has arrived. No long value is ever in memory as a whole.
 
 use bytes::{Buf as _, BytesMut};
 use protojson::{Content, Kind, Malformed, Object, Style};
 use tonic::Status;
 
-/// A message of more bytes is converted in pieces.
+/// A message of more than this many bytes is converted in pieces.
 pub(super) const LONG: usize = 4 << 10;
 
 /// The messages that have begun and not ended, the outermost first.
@@ -15,13 +14,13 @@ pub(super) struct Converter(Vec<Open>);
 
 struct Open {
     object: Object,
-    /// The bytes that are still to come, without those of an open field.
+    /// The bytes of the message that are still to come, not counting those of a field that has begun.
     left: usize,
-    /// The bytes that are still to come of the field of bytes whose string is open.
+    /// If the base64 string of a `bytes` field is open, the bytes of that field that are still to come.
     string: Option<usize>,
 }
 
-/// The start of an encoded field: its number, the bytes of its tag and length, and those of its value.
+/// The start of an encoded field: its number, the size of its tag and length (`head`), and the size of its value (`length`).
 struct Field {
     number: u32,
     head: usize,
@@ -32,14 +31,14 @@ pub(super) fn malformed() -> Status {
     Status::internal("a response is malformed")
 }
 
-/// A varint and its length; none if it is incomplete.
+/// Decodes a varint, and returns it with its size. Returns None if it is incomplete.
 fn varint(bytes: &[u8]) -> Option<(u64, usize)> {
     let mut rest = bytes;
     Some((prost::encoding::decode_varint(&mut rest).ok()?, bytes.len() - rest.len()))
 }
 
 impl Field {
-    /// None if more bytes are needed.
+    /// Parses the start of a field. Returns None if more bytes are needed.
     fn read(bytes: &[u8]) -> Result<Option<Field>, Status> {
         let Some((tag, head)) = varint(bytes) else { return Ok(None) };
         let field = |head, length| Field { number: (tag >> 3) as u32, head, length };
@@ -59,7 +58,7 @@ impl Converter {
         Converter(vec![Open::begin(kind, length, out)])
     }
 
-    /// Converts and removes the complete fields in `input`. True once the message has ended.
+    /// Converts and removes the complete fields in `input`. Returns true once the message has ended.
     pub(super) fn convert(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<bool, Status> {
         out.reserve(2 * input.len());
         while let Some(open) = self.0.last_mut() {
@@ -100,10 +99,10 @@ impl Open {
         Open { object: Object::begin(kind, Style::Protobuf, out), left, string: None }
     }
 
-    /// Writes what has arrived of an open string. False if more is needed.
+    /// Writes what has arrived of an open string. Returns false if more input is needed.
     fn continue_string(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> bool {
         let Some(left) = self.string else { return true };
-        // Base64 pads a group of fewer than three bytes, which only the last one may be.
+        // Only whole groups of three bytes are written, because base64 pads a shorter group, which is valid only at the end.
         let length = if left <= input.len() { left } else { input.len() / 3 * 3 };
         protojson::write_base64(&input[..length], out);
         input.advance(length);

@@ -1,8 +1,6 @@
 //! The API as JSON over HTTP, below `/v3/`.
 //!
-//! Each path stands for a method. The JSON value of the request becomes the method's message, by reflection over the
-//! descriptors of `proto/`. The message goes to `grpc` without a socket, and the answer becomes JSON: one value, or for a
-//! stream one `{"result": …}` a line.
+//! Each path stands for a method. The JSON value of the request becomes the method's message, by reflection over the descriptors of `proto/`. The message goes to `grpc` without a socket, and the response becomes JSON: one value, or for a stream one line `{"result": …}` for each response.
 //!
 //! ```text
 //! POST /v3/kv/range {"key": "Zm9v"}
@@ -12,8 +10,7 @@
 //!   -> translate: {"header": {"cluster_id": "…", …}, "kvs": [{"key": "Zm9v", …}], "count": "1"}
 //! ```
 //!
-//! `prost-reflect` reads requests, and `protojson` writes responses. `split` and `lenient` are ours, since the library takes one
-//! value at a time, and is stricter than etcd.
+//! `prost-reflect` reads requests, and `protojson` writes responses. The modules `split` and `lenient` exist because `prost-reflect` parses only one complete value at a time, and is stricter than etcd.
 //!
 //! Errors have the form `{"error", "code", "message"}`, with the HTTP status of the gRPC code. That is the form of etcd 3.5.
 //! Versions 3.6 and 3.7 leave `error` out, and their clients ignore it.
@@ -64,13 +61,13 @@ const GRPC_CONTENT_TYPE: (http::HeaderName, HeaderValue) = (
     HeaderValue::from_static("application/grpc"),
 );
 
-/// The memory of an open stream, which mostly has a connection of its own, with the text that waits for its client.
+/// The memory that is reserved for an open stream. It covers the stream's connection, which it rarely shares, and the text that waits for its client.
 const STREAM_BYTES: usize = 48 << 10;
 
 /// The prefix of the paths in etcd's beta versions, which is still accepted.
 const BETA: &str = "/v3beta/";
 
-/// Replaces the old prefix in the path of a request.
+/// Replaces the prefix [`BETA`] in the path of a request by [`PREFIX`].
 pub(crate) fn rename<B>(request: &mut Request<B>) {
     let Some(rest) = request.uri().path_and_query().and_then(|target| target.as_str().strip_prefix(BETA))
     else {
@@ -88,10 +85,10 @@ const METADATA_TOKEN: &str = "grpc-metadata-token";
 pub(crate) fn has_token(headers: &HeaderMap) -> bool {
     headers.contains_key(AUTHORIZATION)
         || headers.contains_key(METADATA_TOKEN)
-        || socket::is_asked_for(headers) && socket::token(headers).is_some()
+        || socket::is_requested(headers) && socket::token(headers).is_some()
 }
 
-/// Marks a request whose client certificate identifies the user, which it otherwise never does for JSON.
+/// Marks a request whose client certificate identifies the user. Without this marker, the gateway ignores certificates.
 #[derive(Clone, Copy)]
 pub(crate) struct CertificateIsUser;
 
@@ -103,15 +100,14 @@ pub(crate) struct Json {
 }
 
 impl Json {
-    /// A gateway to services that take messages of up to `limit` bytes.
+    /// A gateway to services that accept messages of up to `limit` bytes.
     pub(crate) fn new(limit: usize, budget: admission::Budget) -> Self {
-        // Base64 makes a message a third longer, and names and numbers take more than their encoding. Clients that add much
-        // white space may exceed the limit.
+        // The limit is doubled, because base64 makes a message a third longer, and names and numbers are longer as text. Clients that add much white space may still exceed it.
         Self { limit: limit.saturating_mul(2), budget }
     }
 
-    /// Serves one request to a path below [`PREFIX`]. Takes the body if there is a method at that path.
-    pub(crate) async fn answer<B>(
+    /// Serves one request to a path below [`PREFIX`]. Moves the body out of `body` if there is a method at that path.
+    pub(crate) async fn respond<B>(
         &self,
         services: &Services,
         request: &Request<()>,
@@ -131,14 +127,14 @@ impl Json {
         let Some(body) = body.take() else {
             return refusal::whole(&Status::internal("the request body was already consumed"));
         };
-        // A client that has gone must not get a lock.
+        // A blocking call is canceled when its connection closes, because a client that has disconnected must not get a lock.
         if let Some(open) = request.extensions().get::<Arc<OpenRequest>>().filter(|_| route.method.blocks()) {
             open.cancel_on_close();
         }
         let responses = if route.method.kind() == MethodKind::BidiStream {
             let buffer = admission::StreamBuffer::new(&self.budget, request.extensions().get());
             let buffer = if route.method == api::Method::Watch { buffer } else { buffer.with_priority() };
-            let buffer = match buffer.with_own(STREAM_BYTES) {
+            let buffer = match buffer.with_overhead(STREAM_BYTES) {
                 Ok(buffer) => buffer,
                 Err(error) => return refusal::of_stream(&admitted::refusal(error)),
             };
@@ -179,7 +175,7 @@ impl Json {
     }
 }
 
-/// The message in a response that the gateway has written for a method.
+/// Parses a JSON response of the gateway to `method` back into its message.
 pub(crate) fn parse_response<M: prost::Message + Default>(method: api::Method, text: &[u8]) -> Option<M> {
     let route = ROUTES.find(method.json_paths().first()?)?;
     let kind = route.input.parent_pool().get_service_by_name(method.service())?;
@@ -187,7 +183,7 @@ pub(crate) fn parse_response<M: prost::Message + Default>(method: api::Method, t
     M::decode(translate::to_protobuf(&kind, text).ok()?).ok()
 }
 
-/// The answer of a method that has one.
+/// The HTTP response of a unary method.
 async fn one(mut responses: JsonResponses) -> Response<Body> {
     match responses.next().await {
         Some(Ok(Piece { text, is_last: true, .. })) => success(Body::new(Full::new(Bytes::from(text)))),
@@ -197,13 +193,12 @@ async fn one(mut responses: JsonResponses) -> Response<Body> {
     }
 }
 
-/// The responses of a method that returns a stream. The headers wait for the first answer: if that is an error, it decides
-/// the HTTP status.
+/// The HTTP response of a method that returns a stream. The headers wait for the first message, because an error in its place decides the HTTP status.
 async fn stream(mut responses: JsonResponses) -> Response<Body> {
     match responses.next().await {
         Some(Err(status)) => refusal::of_stream(&status),
         Some(Ok(first)) => success(Body::new(Results::new(Some(first), responses, true))),
-        // As in etcd, it is chunked and has no type.
+        // As in etcd, the response to an empty stream is chunked and has no content type.
         None => Response::new(Body::new(Results::new(None, responses, true))),
     }
 }
@@ -230,7 +225,7 @@ pub(crate) struct Reading<'a> {
 
 #[cfg(any(test, feature = "fuzzing"))]
 impl<'a> Reading<'a> {
-    /// For the method with this number, modulo the number of methods, and values of up to `limit` bytes.
+    /// A parser for the method with this number, modulo the number of methods, and for values of up to `limit` bytes.
     pub(crate) fn nth(number: usize, limit: usize) -> Self {
         Self { route: ROUTES.nth(number), limit }
     }
@@ -244,7 +239,7 @@ impl<'a> Reading<'a> {
         Requests::new(body, self.route.input.clone(), self.limit)
     }
 
-    /// A request as JSON.
+    /// Converts an encoded request back to JSON.
     pub(crate) fn written(&self, message: &Bytes) -> Result<Vec<u8>, Status> {
         translate::to_json(protojson::Kind::named(self.route.input.full_name()), message)
     }

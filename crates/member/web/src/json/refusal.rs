@@ -1,4 +1,4 @@
-//! Errors as JSON.
+//! Converts gRPC statuses to the JSON errors of etcd's gateway.
 
 use http::header::WWW_AUTHENTICATE;
 use http::{HeaderValue, Response, StatusCode};
@@ -9,18 +9,17 @@ use serde::Serialize;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-/// An error in place of an answer.
+/// The JSON of an error that replaces the whole response.
 #[derive(Serialize)]
-struct Whole<'a> {
+struct ErrorBody<'a> {
     error: &'a str,
     code: i32,
     message: &'a str,
 }
 
-/// An error in place of the next answer of a stream: the fields of etcd 3.5, and `code`, which later versions have instead of
-/// `grpc_code`.
+/// The JSON of an error in place of a stream's next response. It has the fields of etcd 3.5, and also `code`, which later versions have instead of `grpc_code`.
 #[derive(Serialize)]
-struct InStream<'a> {
+struct StreamError<'a> {
     grpc_code: i32,
     http_code: u16,
     message: &'a str,
@@ -28,10 +27,10 @@ struct InStream<'a> {
     code: i32,
 }
 
-/// The answer to a call that failed.
+/// The response to a failed call.
 pub(super) fn whole(status: &Status) -> Response<Body> {
     let (code, message) = (status.code() as i32, status.message());
-    let text = serde_json::to_vec(&Whole { error: message, code, message }).unwrap_or_default();
+    let text = serde_json::to_vec(&ErrorBody { error: message, code, message }).unwrap_or_default();
     let mut response = super::json(http_status(status.code()), Body::new(Full::new(Bytes::from(text))));
     if status.code() == Code::Unauthenticated {
         response.headers_mut().extend(HeaderValue::try_from(message).ok().map(|why| (WWW_AUTHENTICATE, why)));
@@ -39,7 +38,7 @@ pub(super) fn whole(status: &Status) -> Response<Body> {
     response
 }
 
-/// The answer to a call that failed before its stream began. It has no length, so that it is a chunk, as in etcd.
+/// The response to a call that failed before its stream began. It has no `Content-Length`, so that it is chunked, as in etcd.
 pub(super) fn of_stream(status: &Status) -> Response<Body> {
     let line = Ok::<_, Status>(Frame::data(Bytes::from(in_stream(status))));
     super::json(http_status(status.code()), Body::new(StreamBody::new(futures_util::stream::iter([line]))))
@@ -49,10 +48,10 @@ pub(super) fn of_stream(status: &Status) -> Response<Body> {
 pub(super) fn in_stream(status: &Status) -> Vec<u8> {
     #[derive(Serialize)]
     struct Line<'a> {
-        error: InStream<'a>,
+        error: StreamError<'a>,
     }
     let http = http_status(status.code());
-    let error = InStream {
+    let error = StreamError {
         grpc_code: status.code() as i32,
         http_code: http.as_u16(),
         message: status.message(),

@@ -15,11 +15,11 @@ use crate::json::{admitted, translate};
 
 /// The messages in a body of JSON values.
 pub(crate) struct Requests<B> {
-    /// None once it has ended.
+    /// The HTTP body, or None once it has ended.
     body: Option<B>,
     values: Splitter,
     kind: MessageDescriptor,
-    /// None for a single value, whose body reserves its memory.
+    /// The memory reservation of a stream. It is None for a single value, whose body reserves its own memory.
     buffer: Option<StreamBuffer>,
 }
 
@@ -28,12 +28,12 @@ where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::error::Error + Send + Sync + 'static,
 {
-    /// For values of up to `limit` bytes, each for a message of this kind.
+    /// Reads JSON values of up to `limit` bytes from `body`, each as a message of the type `kind`.
     pub(super) fn new(body: B, kind: MessageDescriptor, limit: usize) -> Self {
         Self { body: Some(body), values: Splitter::new(limit), kind, buffer: None }
     }
 
-    /// Reserves the memory of the longest value, and fails if there is no room.
+    /// Makes the stream reserve the memory of its longest value in `buffer`. The stream then fails if there is no room.
     pub(super) fn within(self, buffer: StreamBuffer) -> Self {
         Self { buffer: Some(buffer), ..self }
     }
@@ -63,7 +63,7 @@ where
                 }
                 Some(Err(error)) => {
                     self.body = None;
-                    // The source shows that the connection failed, which is not counted as an invalid message.
+                    // The status keeps the error as its source, by which the metrics distinguish a failed connection from an invalid message.
                     return Poll::Ready(Some(Err(Status::from_error(Box::new(error)))));
                 }
                 None => {

@@ -10,19 +10,17 @@ use tonic::Status;
 use crate::json::call::{JsonResponses, Piece};
 use crate::json::refusal;
 
-/// For a stream, a line `{"result": …}` for each response, and `{"error": …}` at the end if there was one. Else the one
-/// response. An error in the middle of a response aborts the body, so that no client takes a part for the whole. Over
-/// HTTP/1.1 each response is one chunk, since some clients parse chunk by chunk.
+/// An HTTP body with the responses of a call. A stream has a line `{"result": …}` for each response, and a last line `{"error": …}` if it fails. A unary call has only its response. An error in the middle of a response aborts the body, so that no client mistakes a part for the whole. Over HTTP/1.1 each response is one chunk, since some clients parse chunk by chunk.
 pub(super) struct Results {
     first: Option<Piece>,
-    /// None after the end.
+    /// The remaining responses, or None after the last one.
     responses: Option<JsonResponses>,
     is_stream: bool,
     is_within_response: bool,
 }
 
 impl Results {
-    /// `first` and the other pieces of `responses`.
+    /// A body that yields `first`, and then the remaining pieces of `responses`.
     pub(super) fn new(first: Option<Piece>, responses: JsonResponses, is_stream: bool) -> Self {
         Self { first, responses: Some(responses), is_stream, is_within_response: false }
     }

@@ -15,13 +15,13 @@ fn paths() -> impl Iterator<Item = (&'static str, Method)> {
 /// A method of the API.
 pub(super) struct Route {
     pub(super) method: Method,
-    /// The type of its requests.
+    /// The type of the method's requests.
     pub(super) input: MessageDescriptor,
-    /// The type of its answers.
+    /// The type of the method's responses.
     pub(super) output: Kind,
 }
 
-/// Built by the first JSON request, because decoding the descriptors would slow down every start.
+/// The routes. The first JSON request builds them, because decoding the descriptors would slow down every start.
 pub(super) static ROUTES: LazyLock<Routes> = LazyLock::new(Routes::new);
 
 /// All routes, by path.

@@ -1,7 +1,6 @@
 //! The API over WebSockets (RFC 6455): web pages have no other way to send a stream of requests.
 //!
-//! As in etcd, a connection is one call of any method. Each message of the client is a JSON value of the request, and each
-//! line of the answer is a message to the client. The connection ends after the last answer.
+//! As in etcd, a connection is one call of any method. Each message from the client is one JSON request, and each response is one message to the client. The connection closes after the last response.
 
 use std::time::Duration;
 
@@ -29,17 +28,17 @@ use crate::json::duplex::{Duplex, LongFrame};
 use crate::json::metered::Metered;
 use crate::json::{Json, admitted};
 
-/// The constant in the proof of a WebSocket server (RFC 6455, section 1.3).
+/// The constant from which a server computes `Sec-WebSocket-Accept` (RFC 6455, section 1.3).
 const ACCEPT_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 /// How long the client may take to close the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The subprotocol before a token: pages can set subprotocols and cookies, but no other header.
+/// The subprotocol that precedes a token. Web pages pass the token this way because they can set subprotocols and cookies, but no other header.
 const BEARER: &str = "Bearer";
 
 /// Whether a request is for a WebSocket.
-pub(crate) fn is_asked_for(headers: &HeaderMap) -> bool {
+pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
     lists(headers, CONNECTION, "upgrade") && lists(headers, UPGRADE, "websocket")
 }
 
@@ -56,7 +55,7 @@ pub(crate) struct WebSocket {
 }
 
 impl WebSocket {
-    /// Accepts a WebSocket, or refuses it in the answer.
+    /// Checks a WebSocket handshake. Returns the HTTP response, and the socket if it is accepted.
     pub(crate) fn open(request: &mut Request<()>) -> (Response<Body>, Option<WebSocket>) {
         let headers = request.headers();
         if request.method() != Method::GET {
@@ -69,12 +68,12 @@ impl WebSocket {
         }
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-        let answers = response.headers_mut();
-        answers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-        answers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-        answers.extend(accept_value(key).map(|proof| (SEC_WEBSOCKET_ACCEPT, proof)));
+        let response_headers = response.headers_mut();
+        response_headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+        response_headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+        response_headers.extend(accept_value(key).map(|proof| (SEC_WEBSOCKET_ACCEPT, proof)));
         if protocols(headers).is_some_and(|protocols| protocols.starts_with(BEARER)) {
-            answers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
+            response_headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
         }
         let mut call = Request::new(());
         *call.method_mut() = Method::POST;
@@ -113,13 +112,13 @@ impl WebSocket {
         let reading = std::pin::pin!(read(&socket, sender));
         let long = LongFrame::default();
         self.call.extensions_mut().insert(long.clone());
-        let answering = async {
-            let response = json.answer(services, &self.call, &mut Some(body)).await;
+        let responding = async {
+            let response = json.respond(services, &self.call, &mut Some(body)).await;
             write(response.into_body(), &long, &socket).await;
         };
-        match futures_util::future::select(reading, std::pin::pin!(answering)).await {
+        match futures_util::future::select(reading, std::pin::pin!(responding)).await {
             futures_util::future::Either::Left(((), _)) => {}
-            // If unread bytes were left, the system would reset the connection, and the last answer might be lost.
+            // The call has ended, but reading continues until the client closes. With unread bytes left, the system would reset the connection, and the last response might be lost.
             futures_util::future::Either::Right(((), reading)) => {
                 let _ = tokio::time::timeout(CLOSE_TIMEOUT, reading).await;
             }
@@ -127,7 +126,7 @@ impl WebSocket {
     }
 }
 
-/// Reads the client's messages until there are no more, and passes them on as long as the call takes them.
+/// Reads the client's messages until there are no more, and passes them on as long as the call accepts them.
 async fn read(messages: &Duplex, sender: Sender<Bytes, Status>) {
     let mut sender = Some(sender);
     while let Some(Ok(message)) = messages.next().await {
@@ -135,7 +134,7 @@ async fn read(messages: &Duplex, sender: Sender<Bytes, Status>) {
             continue;
         }
         let mut value = BytesMut::from(&message.as_payload()[..]);
-        // Separates values such as numbers.
+        // The newline ends a value that has no closing bracket, such as a number.
         value.extend_from_slice(b"\n");
         if let Some(open) = &mut sender
             && open.send_data(value.freeze()).await.is_err()
@@ -153,7 +152,7 @@ async fn read(messages: &Duplex, sender: Sender<Bytes, Status>) {
 /// Sends each response of a body as one frame, since some clients parse frame by frame, and closes the socket.
 async fn write(mut body: Body, long: &LongFrame, socket: &Duplex) {
     while let Some(frame) = body.frame().await {
-        // An error cuts a response short, whose frame must not be completed.
+        // An error has cut a response short. Its frame must stay incomplete, so no close frame is sent.
         let Ok(frame) = frame else { return };
         let Ok(mut piece) = frame.into_data() else { continue };
         piece.truncate(piece.len() - usize::from(piece.ends_with(b"\n")));
@@ -222,7 +221,7 @@ mod tests {
             ("close", "websocket", false),
         ] {
             let headers = headers(&[("connection", connection), ("upgrade", upgrade)]);
-            assert_eq!(is_asked_for(&headers), asked, "{connection} {upgrade}");
+            assert_eq!(is_requested(&headers), asked, "{connection} {upgrade}");
         }
     }
 

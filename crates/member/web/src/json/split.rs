@@ -13,18 +13,18 @@ const ITEM_BYTES: usize = 128;
 /// The text of a JSON value.
 pub(super) struct Text {
     pub(super) bytes: Bytes,
-    /// The memory of its parsed form, without its strings. It can be hundreds of times the length.
+    /// An estimate of the memory of the parsed value, without its strings. It can be hundreds of times the length of the text.
     pub(super) parsed: usize,
 }
 
 /// Finds the ends of values, without checking them. Every byte is read once, whatever the size of the pieces.
 pub(super) struct Splitter {
     buffer: BytesMut,
-    /// Bytes of `buffer` that were read.
+    /// How many bytes of `buffer` were scanned.
     seen: usize,
     /// The number of open objects and arrays.
     depth: usize,
-    /// [`Text::parsed`] of what was read.
+    /// [`Text::parsed`] of the bytes that were scanned.
     parsed: usize,
     state: State,
     limit: usize,
@@ -36,16 +36,16 @@ enum State {
     Outside,
     /// In an object or an array.
     Inside,
-    /// In a string within one.
+    /// In a string inside an object or an array.
     String,
     /// After a backslash in such a string.
     Escape,
-    /// In any other value, which ends with white space.
+    /// In a top-level value that is neither an object nor an array. White space ends it.
     Bare,
 }
 
 impl Splitter {
-    /// For values of up to `limit` bytes.
+    /// A splitter for values of up to `limit` bytes.
     pub(super) fn new(limit: usize) -> Self {
         Self { buffer: BytesMut::new(), seen: 0, depth: 0, parsed: 0, state: State::Outside, limit }
     }
@@ -63,7 +63,7 @@ impl Splitter {
     /// The next complete value.
     ///
     /// # Errors
-    /// `ResourceExhausted` if it is too long.
+    /// `ResourceExhausted` if the value is longer than the limit.
     pub(super) fn next(&mut self) -> Result<Option<Text>, Status> {
         while let Some(&byte) = self.buffer.get(self.seen) {
             match self.state {
@@ -116,7 +116,7 @@ impl Splitter {
     /// The last value, after all bytes were added.
     ///
     /// # Errors
-    /// `InvalidArgument` if it is incomplete.
+    /// `InvalidArgument` if the last value is incomplete.
     pub(super) fn finish(&mut self) -> Result<Option<Text>, Status> {
         match self.state {
             State::Outside => Ok(None),

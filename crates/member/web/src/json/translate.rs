@@ -16,10 +16,10 @@ use crate::json::long::malformed;
 /// Unknown fields and names of enums are ignored: they may be from a later version.
 const READ: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
 
-/// The encoded message of a JSON value. `serde_json` limits its depth.
+/// Converts a JSON value to an encoded message. `serde_json` limits the depth of its nesting.
 ///
 /// # Errors
-/// `InvalidArgument` if the value is no such message.
+/// `InvalidArgument` if the value is not a valid message of the type `kind`.
 pub(super) fn to_protobuf(kind: &MessageDescriptor, text: &[u8]) -> Result<Bytes, Status> {
     Ok(from_json(kind, text)?.encode_to_vec().into())
 }
@@ -33,7 +33,7 @@ fn from_json(kind: &MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, St
         .and_then(|message| source.end().map(|()| message))
         .or_else(|error| reread(kind, text).unwrap_or(Err(error)));
     read.map_err(|error| {
-        // In UTF-16 every second byte of Latin letters is zero.
+        // Zero bytes suggest UTF-16, in which every second byte of Latin text is zero.
         let hint = if text.contains(&0) {
             "; the request contains zero bytes, as UTF-16 does, but must be UTF-8"
         } else {
@@ -44,9 +44,9 @@ fn from_json(kind: &MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, St
     })
 }
 
-/// Names the field whose value is refused, and the value.
+/// The beginning of an error message, which names the field whose value is refused, and the value.
 fn wrong_field(kind: &MessageDescriptor, text: &[u8]) -> Option<String> {
-    /// Letters of a value that are shown.
+    /// The longest value that is shown, in bytes.
     const SHOWN: usize = 100;
     let (mut track, mut source) = (Track::new(), Deserializer::from_slice(text));
     let tracked = serde_path_to_error::Deserializer::new(&mut source, &mut track);
@@ -80,7 +80,7 @@ fn reread(kind: &MessageDescriptor, text: &[u8]) -> Option<Result<DynamicMessage
 /// Converts a message to JSON.
 ///
 /// # Errors
-/// `Internal` if it is malformed.
+/// `Internal` if the message is malformed.
 pub(super) fn to_json(kind: Kind, message: &[u8]) -> Result<Vec<u8>, Status> {
     let mut text = Vec::with_capacity(4 * message.len());
     protojson::write(kind, Style::Protobuf, message, &mut text).map_err(|Malformed| malformed())?;
@@ -102,7 +102,7 @@ mod tests {
         pool.get_message_by_name(&format!("etcdserverpb.{name}")).unwrap()
     }
 
-    /// There and back.
+    /// Converts JSON to protobuf and back.
     fn round(name: &str, text: &str) -> Value {
         let message = from_json(&kind(name), text.as_bytes()).unwrap();
         let text = to_json(Kind::named(kind(name).full_name()), &message.encode_to_vec()).unwrap();
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn all_accepted_forms_are_written_in_one() {
+    fn all_accepted_json_forms_give_the_canonical_output() {
         for (name, text, written) in [
             ("RangeRequest", "{}", json!({})),
             ("RangeRequest", "null", json!({})),
@@ -144,10 +144,10 @@ mod tests {
             ("RangeRequest", r#"{"sort_order":"DESCEND"}"#, json!({"sort_order": "DESCEND"})),
             ("RangeRequest", r#"{"sortOrder":1}"#, json!({"sort_order": "ASCEND"})),
             ("RangeRequest", r#"{"sort_target":77}"#, json!({"sort_target": 77})),
-            // What a later version knows is passed over, fields and names alike.
+            // Unknown fields and enum names, as from a later version, are ignored.
             ("RangeRequest", r#"{"sort_order":"LATER"}"#, json!({})),
             ("RangeRequest", r#"{"later":{"a":[1]},"serializable":true}"#, json!({"serializable": true})),
-            // What is one of several is written also if it is zero.
+            // A field of a `oneof` is written even if it is zero.
             (
                 "Compare",
                 r#"{"key":"YQ==","target":"VERSION","version":0}"#,
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn an_error_names_the_field_and_its_value() {
-        for (name, text, told) in [
+        for (name, text, expected) in [
             ("LeaseGrantRequest", r#"{"TTL":"ten"}"#, "invalid value \"ten\" for field TTL: "),
             ("RangeRequest", r#"{"key":"YQ==","limit":"many"}"#, "invalid value \"many\" for field limit: "),
             ("PutRequest", r#"{"value":"not base64!"}"#, "invalid value \"not base64!\" for field value: "),
@@ -206,7 +206,7 @@ mod tests {
             ),
         ] {
             let refused = from_json(&kind(name), text.as_bytes()).unwrap_err();
-            assert!(refused.message().starts_with(told), "{}", refused.message());
+            assert!(refused.message().starts_with(expected), "{}", refused.message());
         }
         let long = format!(r#"{{"value":"{}!"}}"#, "a".repeat(1_000));
         let refused = from_json(&kind("PutRequest"), long.as_bytes()).unwrap_err();

@@ -17,7 +17,7 @@ use web::{Access, Listeners, Settings};
 /// Settings with timeouts that a busy machine does not reach. That of requests follows from the election timeout.
 pub(crate) fn config(directory: &Path) -> Config {
     Config {
-        duties: server::DutySettings { election_timeout: Duration::from_secs(30), ..Default::default() },
+        duties: server::ControllerSettings { election_timeout: Duration::from_secs(30), ..Default::default() },
         max_request_bytes: 10_000,
         no_fsync: true,
         shards: 2,
@@ -133,7 +133,7 @@ pub(crate) fn join(peer: TcpListener, founder: &str, until: impl FnOnce()) {
     let own = format!("http://{}", peer.local_addr().unwrap());
     let usual = config(directory.path());
     let config = Config {
-        duties: server::DutySettings {
+        duties: server::ControllerSettings {
             name: "joined".to_owned(),
             peer_urls: vec![own.clone()],
             initial_cluster: BTreeMap::from([

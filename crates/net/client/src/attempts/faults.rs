@@ -1,4 +1,4 @@
-//! Generated failures of one member, under a lease, a watch, reads and writes. The members are imitated, so that time can be simulated.
+//! A seeded test in which one member fails while a client renews a lease, watches, reads and writes. The members are mocks, so that time can be simulated.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -37,16 +37,17 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
-    /// It sends GOAWAY, and exits a second later.
+    /// The member sends GOAWAY, and exits a second later.
     Stopped,
     Killed,
-    /// It is killed behind a load balancer, which accepts connections and closes them.
+    /// The member is killed behind a load balancer, which accepts connections and closes them.
     Balanced,
     Frozen,
-    /// It responds to everything but renewals, like a member that cannot reach the leader.
+    /// The member responds to everything but renewals, as if it could not reach the leader.
     Isolated,
 }
 
+/// One run. The member `victim` has the `fault` from `begin` to `end`. `zero` is the start of the run.
 #[derive(Debug)]
 struct Case {
     members: usize,
@@ -87,7 +88,7 @@ impl Case {
         member == self.victim && fault == self.fault && (self.begin..self.end).contains(&Instant::now())
     }
 
-    /// Whether a write of this time can have reached the victim without a response.
+    /// Whether a write that was sent at this time can have reached the victim without getting a response.
     fn may_lose(&self, sent: Instant) -> bool {
         let last = if self.fault == Fault::Frozen { self.end } else { self.begin + 2 * TICK };
         self.fault != Fault::Isolated && (self.begin - 10 * TICK..=last).contains(&sent)
@@ -148,7 +149,7 @@ fn framed(message: &impl Message) -> Bytes {
     [&[0][..], &(message.encoded_len() as u32).to_be_bytes(), &message.encode_to_vec()].concat().into()
 }
 
-/// Revision `n` is written after `n` seconds.
+/// Serves one call of a mock member. A watch receives revision `n` after `n` seconds.
 async fn respond(
     case: Arc<Case>,
     at: usize,
@@ -216,7 +217,7 @@ async fn run(seed: u64) -> u64 {
         keepalive_timeout: 6 * SECOND,
         ..Settings::default()
     };
-    // As in separate processes, none learns of the failure from another.
+    // Each workload has its own client, so that none learns of the failure from another.
     let connect = || {
         let pool = Arc::new(Pool::start_with(&settings, 0).unwrap()).into();
         Client { inner: Arc::new(Inner { settings: settings.clone(), pool, token: Mutex::default() }) }
@@ -245,8 +246,8 @@ async fn run(seed: u64) -> u64 {
     let repeatable = async {
         let client = connect();
         while is_running() {
-            let read = client.ask(RangeRequest::default(), Some(Instant::now() + 18 * SECOND)).await;
-            let written = client.ask_idempotent(TxnRequest::default()).await;
+            let read = client.call(RangeRequest::default(), Some(Instant::now() + 18 * SECOND)).await;
+            let written = client.call_idempotent(TxnRequest::default()).await;
             assert!(read.is_ok() && written.is_ok(), "{read:?}, {written:?}: {case:?}");
             sleep(pause).await;
         }
@@ -262,7 +263,7 @@ async fn run(seed: u64) -> u64 {
                     .await
                     .err()
                     .map(crate::Error::Refused),
-                false => client.ask(put, None).await.err(),
+                false => client.call(put, None).await.err(),
             };
             unknown += u64::from(error.is_some());
             assert!(
@@ -279,7 +280,7 @@ async fn run(seed: u64) -> u64 {
 }
 
 #[test]
-fn clients_get_through_the_failure_of_a_member() {
+fn clients_survive_the_failure_of_a_member() {
     let run = |seed| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
         runtime.unwrap().block_on(run(seed))

@@ -1,4 +1,4 @@
-//! Which HTTP/2 frames prove that a write was not processed.
+//! Tests which HTTP/2 frames prove that a write was not processed, against servers that send hand-made frames.
 #![allow(clippy::unwrap_used)]
 
 use std::io;
@@ -29,7 +29,7 @@ fn frame(kind: u8, stream: u8, words: &[u32]) -> Vec<u8> {
     head.into_iter().chain(words.iter().flat_map(|word| word.to_be_bytes())).collect()
 }
 
-/// Responds to the first of all requests with `first`, and to later ones with nothing. Each ends its connection.
+/// Responds to the first request on any connection with the frame `first`, and to later requests with nothing. The connection is closed after each request.
 async fn serve(mut socket: TcpStream, first: Vec<u8>, requests: Arc<AtomicUsize>) -> io::Result<()> {
     socket.write_all(&frame(SETTINGS, 0, &[])).await?;
     let (mut preface, mut head) = ([0; 24], [0; 9]);
@@ -73,13 +73,13 @@ async fn a_write_is_repeated_only_if_the_member_has_not_processed_it() {
             true => {
                 client.forward(Method::Put, &MetadataMap::new(), Bytes::new()).await.unwrap_err().to_string()
             }
-            false => client.ask(PutRequest::default(), None).await.unwrap_err().to_string(),
+            false => client.call(PutRequest::default(), None).await.unwrap_err().to_string(),
         };
         assert_eq!(requests.load(Ordering::Relaxed), *attempts, "{first:?}: {error}");
     }
 }
 
-/// Responds to each message with the status `NotFound`, and reports its stream. Leaves the client three stream IDs.
+/// Responds to each message with the status `NotFound`, and sends its stream ID to `streams`. Makes the client skip all but three stream IDs of the connection.
 async fn serve_last_streams(mut socket: TcpStream, streams: mpsc::Sender<u32>) -> io::Result<()> {
     let (mut preface, mut head) = ([0; 24], [0; 9]);
     socket.read_exact(&mut preface).await?;

@@ -131,7 +131,7 @@ fn session(stream: &Stream) -> (Option<ProtocolVersion>, Option<CipherSuite>) {
 }
 
 #[tokio::test]
-async fn a_server_certificate_needs_a_trusted_authority_and_the_right_name() {
+async fn a_server_certificate_needs_a_trusted_ca_and_the_right_name() {
     let certificates = Certificates::new();
     let open = server(certificates.open());
     let stream = meet(&open, certificates.nobody(), "localhost").await.through();
@@ -239,7 +239,7 @@ async fn a_revoked_certificate_is_refused_at_once() {
 }
 
 #[tokio::test]
-async fn certificates_and_authorities_are_renewed_without_a_restart() {
+async fn certificates_and_cas_are_renewed_without_a_restart() {
     let certificates = Certificates::new();
     let settings = Settings { trusted_ca_file: Some(certificates.path("ca.crt")), ..certificates.open() };
     let server = server(settings);
@@ -446,7 +446,7 @@ async fn the_address_of_a_peer_must_match_its_certificate() {
 }
 
 #[tokio::test]
-async fn connections_without_an_authority_are_encrypted() {
+async fn connections_without_a_ca_are_encrypted() {
     let certificates = Certificates::new();
     let dir = certificates.path("fixtures");
     let made = tls::self_signed(&dir, &["127.0.0.1".to_owned()], 1).unwrap();

@@ -32,7 +32,7 @@ async fn both_sides(cert: &str, key: &str, authority: &str) {
 }
 
 #[tokio::test]
-async fn any_hash_goes_with_any_key() {
+async fn every_hash_verifies_with_every_key_type() {
     for hash in ["sha256", "sha384", "sha512"] {
         for authority in ["ca", "p384-ca", "rsa-ca", "small-ca"] {
             both_sides(&format!("{hash}-{authority}.crt"), "leaf.key", &format!("{authority}.crt")).await;

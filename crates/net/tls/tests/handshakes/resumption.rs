@@ -81,7 +81,7 @@ async fn each_client_keeps_its_name_until_its_certificate_is_revoked() {
 }
 
 #[tokio::test]
-async fn a_ticket_counts_only_at_its_server_and_with_its_authorities() {
+async fn a_ticket_is_valid_only_for_its_server_and_cas() {
     for version in ALL_VERSIONS {
         let certificates = Certificates::new();
         let [open, first, second] =

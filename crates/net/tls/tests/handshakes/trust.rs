@@ -71,7 +71,7 @@ async fn a_trusted_leaf_certificate_signs_no_others() {
 }
 
 #[tokio::test]
-async fn an_authority_must_be_valid_and_allowed_to_sign() {
+async fn a_ca_must_be_valid_and_allowed_to_sign() {
     type Change = fn(&mut CertificateParams, OffsetDateTime);
     let changes: [(Change, Option<&str>); 6] = [
         (|_, _| (), None),

@@ -1,4 +1,4 @@
-//! Answers that end before their body does.
+//! Interrupts a streaming response with a gRPC status, for example at its deadline.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -11,7 +11,7 @@ use tonic::body::Body;
 
 use super::message::write_plain;
 
-/// Ends an answer with the status of `end` once that is ready.
+/// Wraps a response so that, once the future `end` completes, its body stops and its trailers carry that status.
 pub fn cut_short(
     response: Response<Body>,
     end: impl Future<Output = Status> + Send + 'static,
@@ -25,7 +25,7 @@ pub fn cut_short(
 
 struct CutShort {
     body: Body,
-    /// None once it was ready.
+    /// The future that interrupts the body; `None` once it has completed.
     end: Option<Pin<Box<dyn Future<Output = Status> + Send>>>,
 }
 

@@ -1,8 +1,6 @@
 //! Deadlines of calls, by the header `grpc-timeout`.
 //!
-//! A call ends at its deadline with `DeadlineExceeded`, since its client waits no longer. A write may have entered the log
-//! by then: this status says that its outcome is unknown. The server drops the future of such a call (`http2/streams.rs`), and
-//! [`bind`] ends a stream of responses.
+//! A call fails at its deadline with `DeadlineExceeded`, since its client waits no longer. A write may have entered the Raft log by then, so this status means that its outcome is unknown. The server drops the future of such a call (`http2/streams.rs`), and [`bind`] interrupts a stream of responses.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -15,10 +13,10 @@ use super::cut_short;
 
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
-/// The longest timeout by the standard: eight digits and a unit.
+/// The most bytes of the header's value, by gRPC's specification: eight digits and a unit.
 const LONGEST: usize = 9;
 
-/// Removes the header, and returns the time that a call may take; none without a deadline.
+/// Removes the header, and returns the time that a call may last; none without a deadline.
 ///
 /// # Errors
 /// The header is malformed.
@@ -27,7 +25,7 @@ pub(crate) fn take(headers: &mut HeaderMap) -> Result<Option<Duration>, Status> 
     read(value.as_bytes()).map(Some).map_err(|why| Status::internal(format!("malformed grpc-timeout: {why}")))
 }
 
-/// The answer to a call with a malformed timeout.
+/// The response to a call with a malformed timeout.
 pub(crate) fn refuse(why: Status) -> Response<Body> {
     let mut refusal = why.into_http();
     *refusal.status_mut() = StatusCode::BAD_REQUEST;

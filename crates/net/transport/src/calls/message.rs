@@ -1,11 +1,10 @@
-//! The texts of errors, in the header `grpc-message`.
+//! Removes needless percent-encoding from error texts in the header `grpc-message`.
 
 use http::{HeaderMap, HeaderValue};
 
 const MESSAGE: &str = "grpc-message";
 
-/// Writes a text as gRPC's protocol has it. It wants only `%` and what is not printable to be encoded, while tonic also encodes
-/// blanks and others, so that tools that show headers as they are show `etcdserver:%20mvcc:…`.
+/// Re-encodes `grpc-message` minimally. gRPC requires encoding only for `%` and unprintable bytes. tonic also encodes spaces and other characters, so tools that print raw headers would show `etcdserver:%20mvcc:…`.
 pub(super) fn write_plain(headers: &mut HeaderMap) {
     if let Some(text) = headers.get_mut(MESSAGE)
         && text.as_bytes().contains(&b'%')

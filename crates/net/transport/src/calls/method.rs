@@ -1,4 +1,4 @@
-//! What is counted of each RPC.
+//! The Prometheus counters of one gRPC method, and the names of status codes.
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -35,12 +35,13 @@ pub fn code_name(code: Code) -> &'static str {
 
 /// The counters of a method.
 pub(super) struct MethodCounters {
+    /// The method, the service, and the kind of RPC, such as `unary`.
     pub(super) labels: [&'static str; 3],
     pub(super) started: IntCounter,
-    /// By code, in the order of their numbers.
+    /// The completed calls, indexed by status code.
     pub(super) handled: [IntCounter; CODES.len()],
     pub(super) messages: Messages,
-    /// With `--metrics extensive` only.
+    /// The durations of calls. Present only with `--metrics extensive`.
     pub(super) handling: Option<Histogram>,
 }
 
@@ -57,8 +58,8 @@ impl MethodCounters {
         self.labels[2] == "unary"
     }
 
-    /// Whether it takes one request and returns a stream.
-    pub(super) fn streams_answers_only(&self) -> bool {
+    /// Whether the method has one request and a stream of responses.
+    pub(super) fn is_server_stream(&self) -> bool {
         self.labels[2] == "server_stream"
     }
 }
@@ -71,21 +72,19 @@ pub fn code_in(headers: &HeaderMap) -> Code {
 /// The counters of a method's messages, which streams count themselves.
 #[derive(Clone)]
 pub struct Messages {
-    /// From clients.
+    /// The messages received from clients.
     pub received: IntCounter,
-    /// To clients.
+    /// The messages sent to clients.
     pub sent: IntCounter,
-    /// By direction and kind of stream. A failure to send always means that the client has gone, which etcd does not
-    /// count either.
+    /// Failures, by direction and kind of stream. Only failures to receive are counted, as in etcd: a failure to send always means that the client has disconnected.
     pub(super) failures: IntCounterVec,
 }
 
 impl Messages {
-    /// Counts a message that could not be received on a stream of this kind (etcd's name), and warns of it; but not if the
-    /// client has canceled the call or has gone.
+    /// Counts and logs a message that could not be received. `stream` is etcd's name for the kind of stream. Does nothing if the client has canceled the call or disconnected.
     pub fn failed_to_receive(&self, stream: &'static str, error: &Status) {
         let is_over = matches!(error.code(), Code::Cancelled | Code::DeadlineExceeded);
-        // An error of the connection has a source.
+        // A status with a source wraps an error of the connection, so the client has disconnected.
         if is_over || error.source().is_some() {
             return;
         }

@@ -1,4 +1,4 @@
-//! Calls counted under the names of the Go gRPC middleware that etcd uses.
+//! Counts gRPC calls in Prometheus metrics, and logs slow calls. The metrics have the names of the Go gRPC middleware that etcd uses.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -38,12 +38,12 @@ struct Requests {
     all: IntCounterVec,
     /// For clients without a valid version: unary calls and streams.
     unknown: [IntCounter; 2],
-    /// Bounded, since each version is a time series and clients may send any.
+    /// The counters of each known version. Their number is bounded, since each version is a time series and clients may send any.
     versions: RwLock<BTreeMap<String, [IntCounter; 2]>>,
 }
 
 impl Requests {
-    /// Versions with counters of their own; further ones count as unknown.
+    /// The most versions that get counters of their own. Further versions count as unknown.
     const MOST: usize = 64;
 
     fn new(all: IntCounterVec) -> Self {
@@ -76,7 +76,7 @@ pub fn version_is_text(headers: &HeaderMap) -> bool {
     headers.get(CLIENT_VERSION).is_none_or(|version| std::str::from_utf8(version.as_bytes()).is_ok())
 }
 
-/// The text of a header that consists of digits and points.
+/// The text of a header that consists of digits and dots.
 fn is_version(value: &HeaderValue) -> Option<&str> {
     let text = value.to_str().ok().filter(|text| (1..=16).contains(&text.len()))?;
     text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.').then_some(text)
@@ -84,11 +84,11 @@ fn is_version(value: &HeaderValue) -> Option<&str> {
 
 /// The counters of all calls with the same path and headers.
 pub struct CallCounters {
-    /// With the counter of the client's version. None for an unknown method.
+    /// The method's counters, and the counter of the client's API version. `None` for an unknown method.
     method: Option<(Arc<MethodCounters>, IntCounter)>,
     /// The client's address, if it has one.
     pub remote: Option<SocketAddr>,
-    /// A unary call that takes longer is logged, in etcd's words.
+    /// A unary call that lasts longer than this is logged, in etcd's format.
     pub slow: Duration,
 }
 
@@ -99,12 +99,12 @@ pub struct Call<'a> {
     method: Option<&'a Arc<MethodCounters>>,
     began: Instant,
     deadline: Option<Instant>,
-    /// Hears how it ends.
+    /// Is notified when the call completes.
     pub observer: Option<Arc<dyn Observer>>,
 }
 
 impl RpcMetrics {
-    /// Enters the counters into `registry`, and with `extensive` the histogram of handling times.
+    /// Registers the counters in `registry`, and with `extensive` also the histogram of handling times.
     ///
     /// Panics if the registry already has them: each member has a registry and one set of services.
     pub fn new(registry: &Registry, extensive: bool) -> Self {
@@ -193,7 +193,7 @@ impl CallCounters {
 }
 
 impl Call<'_> {
-    /// Whether it had no time left when it arrived. Such a call must not be begun.
+    /// Whether the call's deadline had already passed when it arrived. Such a call must not be started.
     pub fn is_expired(&self) -> bool {
         self.deadline.is_some_and(|deadline| deadline <= self.began)
     }
@@ -203,7 +203,7 @@ impl Call<'_> {
         self.end(Code::Ok, None);
     }
 
-    /// Counts a response. The code of a refused call is in its headers; any other stream is counted when it ends.
+    /// Counts a call with its response. A unary or refused call is counted now, with the code in its headers. An open stream is counted when its body ends.
     pub fn finish(mut self, mut response: http::Response<Body>) -> http::Response<Body> {
         write_plain(response.headers_mut());
         let is_open = !response.headers().contains_key(Status::GRPC_STATUS);
@@ -211,7 +211,7 @@ impl Call<'_> {
             self.end(code_in(response.headers()), Some(response.headers()));
             return response;
         };
-        method.messages.received.inc_by(method.streams_answers_only().into());
+        method.messages.received.inc_by(method.is_server_stream().into());
         let (method, began, observer) = (Arc::clone(method), self.began, self.observer.take());
         let response = response.map(|body| Body::new(OpenCall::new(body, method, began, observer)));
         match self.deadline {
@@ -223,7 +223,7 @@ impl Call<'_> {
     fn end(&mut self, code: Code, headers: Option<&HeaderMap>) {
         let Some(method) = self.method.take() else { return };
         let (took, is_unary) = (self.began.elapsed(), method.is_unary());
-        if is_unary || method.streams_answers_only() {
+        if is_unary || method.is_server_stream() {
             method.messages.received.inc();
         }
         if is_unary {
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_is_handled_when_it_ends_with_the_code_it_ends_with() {
+    fn a_stream_is_counted_at_its_end_with_its_final_code() {
         let metrics = RpcMetrics::new(&Registry::new(), true);
         let headers = HeaderMap::new();
         let method = &metrics.methods["/etcdserverpb.Watch/Watch"];
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_are_counted_by_the_version_that_clients_speak() {
+    fn calls_are_counted_by_client_api_version() {
         let metrics = RpcMetrics::new(&Registry::new(), false);
         let start = |path: &str, version: Option<&str>| {
             let mut headers = HeaderMap::new();

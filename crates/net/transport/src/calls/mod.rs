@@ -1,7 +1,6 @@
-//! What every server does for a gRPC call, whoever answers it: deadlines, counts, and the log.
+//! What members and proxies do alike for each gRPC call: deadlines, metrics, and the log of slow calls.
 //!
-//! [`CallCounters::start`] begins a call and [`Call::finish`] ends it. There its method, client, result and time are known at
-//! once; those of a stream are in `open_call`, when its last answer has left. An [`Observer`] hears of both.
+//! [`CallCounters::start`] begins a call. [`Call::finish`] records the result and the duration of a unary call. For a stream, `open_call` records them once its last response has been sent. An [`Observer`] is notified in both cases.
 
 mod cut_short;
 pub mod deadline;
@@ -21,7 +20,7 @@ pub use observer::Observer;
 pub use refusal::{received, refused, unknown};
 pub use stats::{Stats, length};
 
-/// The content type of a call, or its beginning.
+/// The prefix of the content type of every gRPC call.
 pub const CONTENT_TYPE: &str = "application/grpc";
 
 /// Whether a request with these headers is a call.

@@ -1,4 +1,4 @@
-//! Whoever wants to know how a call ends.
+//! A hook for code that needs the result of a gRPC call, such as the access log.
 
 use std::time::Duration;
 
@@ -7,12 +7,11 @@ use tonic::Code;
 
 use super::Stats;
 
-/// Hears once how a call ends.
+/// Is notified once when a call completes.
 pub trait Observer: Send + Sync {
-    /// The call was answered or, if it is a stream, its last answer has left. The text of an error is in `headers`; there are none
-    /// if the client has canceled the call.
+    /// Is called when the call has its response or, for a stream, when its last response has been sent. The text of an error is in `headers`, which are `None` if the client has canceled the call.
     fn ended(&self, code: Code, headers: Option<&HeaderMap>, took: Duration);
 
-    /// What the log says about the call if it is slow.
+    /// The details that are logged if the call is slow.
     fn stats(&self) -> Option<&Stats>;
 }

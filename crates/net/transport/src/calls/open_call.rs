@@ -1,4 +1,4 @@
-//! A stream of answers counts as handled when its last answer has left, not the first.
+//! Wraps the body of a streaming response, so that the call is counted as handled only after its last message.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use super::message::write_plain;
 use super::method::{MethodCounters, code_in};
 use super::observer::Observer;
 
-/// The body of a stream's answers. If it is dropped before its end, the client has canceled the call.
+/// The body of a streaming response. If it is dropped before its end, the client has canceled the call.
 pub(crate) struct OpenCall {
     body: Body,
     method: Arc<MethodCounters>,
     began: Instant,
     is_over: bool,
-    /// Only for methods whose services do not count their answers.
+    /// Counts the sent messages of a server-streaming method. `None` for bidirectional streams, whose services count their own.
     messages: Option<MessageCounter>,
     observer: Option<Arc<dyn Observer>>,
 }
@@ -33,7 +33,7 @@ impl OpenCall {
         began: Instant,
         observer: Option<Arc<dyn Observer>>,
     ) -> Self {
-        let messages = method.streams_answers_only().then(MessageCounter::default);
+        let messages = method.is_server_stream().then(MessageCounter::default);
         Self { body, method, began, is_over: false, messages, observer }
     }
 

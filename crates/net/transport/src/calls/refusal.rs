@@ -1,9 +1,9 @@
-//! Refusals by gRPC itself, with the codes and texts of Go's library.
+//! Errors of the gRPC layer itself, with the codes and texts of Go's library: unknown methods and oversized messages.
 
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-/// The answer to a call of an unknown method.
+/// The status for a call of an unknown method.
 pub fn unknown(service: &str, method: &str) -> Status {
     Status::unimplemented(if api::Method::ALL.iter().any(|known| known.service() == service) {
         format!("unknown method {method} for service {service}")
@@ -12,13 +12,12 @@ pub fn unknown(service: &str, method: &str) -> Status {
     })
 }
 
-/// A message that could not be received. One that is too large gets the code and text of Go's gRPC library, by which clients
-/// recognise it.
+/// Translates tonic's error for a message that could not be received. An oversized message gets the code and text of Go's gRPC library, by which clients recognize it. Other errors are unchanged.
 pub fn received(status: Status) -> Status {
     too_large(status.code(), status.message()).unwrap_or(status)
 }
 
-/// As `received`, for a call that was refused before it reached its service.
+/// Like [`received`], for the response to a call that was refused before it reached its service.
 pub fn refused(response: http::Response<Body>) -> http::Response<Body> {
     let is_candidate =
         response.headers().get(Status::GRPC_STATUS).is_some_and(|code| code.as_bytes() == OUT_OF_RANGE);
@@ -35,6 +34,7 @@ pub fn refused(response: http::Response<Body>) -> http::Response<Body> {
 /// [`Code::OutOfRange`] in a header.
 const OUT_OF_RANGE: &[u8] = b"11";
 
+/// Go's status for an oversized message, if `code` and `text` are tonic's error for one.
 fn too_large(code: Code, text: &str) -> Option<Status> {
     let text = text.strip_prefix("Error, decoded message length too large: found ")?;
     let (found, limit) = text.strip_suffix(" bytes")?.split_once(" bytes, the limit is: ")?;

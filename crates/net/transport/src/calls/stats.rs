@@ -1,18 +1,18 @@
-//! What the log says about a slow call besides its time: the request, and the sizes of request and answer.
+//! The details that the server log has for a slow call: the request, and the sizes of request and response.
 //!
-//! A call's service knows these, but [`Call::finish`](super::Call::finish) alone knows the whole duration. So it asks
+//! A call's service knows these, but [`Call::finish`](super::Call::finish) alone knows the whole duration. So it gets them from
 //! the call's [`Observer`](super::Observer).
 
-/// Counts and bytes; -1 if unknown.
+/// The counts and sizes of a call. Each is -1 if it is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stats {
     /// Operations of the request.
     pub request_count: i64,
     /// Bytes of the request.
     pub request_size: i64,
-    /// Records of the answer.
+    /// Records in the response.
     pub response_count: i64,
-    /// Bytes of the answer.
+    /// Bytes of the response.
     pub response_size: i64,
     /// The request, without values.
     pub content: String,
@@ -29,7 +29,7 @@ impl Stats {
     };
 }
 
-/// A length as these statistics have it.
+/// Converts a length to the type of the fields of [`Stats`].
 pub fn length(length: usize) -> i64 {
     i64::try_from(length).unwrap_or(i64::MAX)
 }

@@ -21,13 +21,15 @@ pub struct RequestBody {
     rest: Rest,
 }
 
+/// The source of the data after `first`.
 enum Rest {
     Nothing,
-    /// With what is left of its `content-length`.
+    /// An open stream, the bytes that are left of its `content-length`, and the window credit that it has not been granted yet.
     Http2(RecvStream, Option<u64>, Option<Owed>),
     Http1(Box<Incoming>),
 }
 
+/// Reads the next data of a stream, and returns their bytes to its window.
 fn poll_data(stream: &mut RecvStream, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
     stream.poll_data(context).map_ok(|data| {
         // This fails only if the stream has ended.
@@ -37,17 +39,17 @@ fn poll_data(stream: &mut RecvStream, context: &mut Context<'_>) -> Poll<Option<
 }
 
 impl RequestBody {
-    /// Takes the whole body, if it has arrived with its head and is `wanted`.
+    /// Returns the whole body, if it has arrived together with the head and `wanted` returns true for it.
     pub fn take_whole_if(&mut self, wanted: impl FnOnce(&[u8]) -> bool) -> Option<Bytes> {
         (matches!(self.rest, Rest::Nothing) && wanted(&self.first)).then(|| std::mem::take(&mut self.first))
     }
 
-    /// The bytes that occupy the window of its stream.
+    /// The bytes that h2 has received on the stream, and that were not read yet.
     pub(crate) fn buffered(&mut self) -> usize {
         if let Rest::Http2(stream, ..) = &mut self.rest { stream.flow_control().used_capacity() } else { 0 }
     }
 
-    /// Makes data that were read the next to be read again.
+    /// Puts data that were already read back in front of the body.
     pub(crate) fn put_back(&mut self, mut data: Vec<u8>) {
         data.extend_from_slice(&self.first);
         self.first = data.into();
@@ -60,7 +62,7 @@ impl RequestBody {
     pub(super) fn http2(mut stream: RecvStream, headers: &HeaderMap, credit: &Arc<Credit>) -> RequestBody {
         let mut next = || match poll_data(&mut stream, &mut Context::from_waker(Waker::noop())) {
             Poll::Ready(Some(Ok(data))) => data,
-            // The next poll returns an error again.
+            // Nothing has arrived, or the stream has failed. An error is not lost, since the next poll returns it again.
             _ => Bytes::new(),
         };
         let first = next();

@@ -17,22 +17,23 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::frames::{Frames, MAX_FRAME_SIZE, SETTINGS, WINDOW_UPDATE};
 
+/// The ID of `SETTINGS_INITIAL_WINDOW_SIZE`.
 const INITIAL_WINDOW_SIZE: u8 = 4;
 
-/// A stream is being read after so many bytes. A request reads fewer before it waits, and the narrowest window has more.
+/// A stream gets its credit once this many bytes were read from it. That is more than is read of a request before it waits for memory, and less than the narrowest window.
 const READ_BYTES: usize = 2 * MAX_FRAME_SIZE;
 
 /// The credit of the streams of a connection.
 #[derive(Default)]
 pub(super) struct Credit {
     bytes: OnceLock<u32>,
-    /// The frames that are to be sent.
+    /// The encoded WINDOW_UPDATE frames that wait to be sent.
     updates: Mutex<Vec<u8>>,
     writer: AtomicWaker,
 }
 
 impl Credit {
-    /// Withholds so many bytes from the window size that h2 sends next, which must be its last.
+    /// Withholds `bytes` from the initial window size that h2 sends next. h2 must not change that size again.
     pub(super) fn withhold(&self, bytes: usize) {
         if bytes > 0 {
             self.bytes.get_or_init(|| bytes as u32);
@@ -63,14 +64,14 @@ impl Owed {
     }
 }
 
-/// The socket below h2.
+/// The layer between h2 and the socket, which lowers the window in SETTINGS and inserts WINDOW_UPDATE frames.
 pub(super) struct Crediting<T> {
     inner: T,
     credit: Arc<Credit>,
     frames: Frames,
-    /// Whether the SETTINGS frame has passed.
+    /// Whether the credit has been subtracted from a SETTINGS frame.
     is_withheld: bool,
-    /// These bytes precede h2's next ones.
+    /// Bytes that must be written before h2's next write.
     unsent: Vec<u8>,
 }
 
@@ -109,7 +110,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Crediting<T> {
             this.frames.scan(&bytes[..written], |_, _| ());
             return Poll::Ready(Ok(written));
         };
-        // No write is partial meanwhile, so the frame comes in one piece.
+        // Until the SETTINGS frame has passed, every write is accepted whole. So h2 never splits that frame.
         this.unsent = bytes.to_vec();
         this.frames.scan(bytes, |head, payload| {
             if let (SETTINGS, [0, INITIAL_WINDOW_SIZE, size @ ..]) = (head.kind, &mut this.unsent[payload])

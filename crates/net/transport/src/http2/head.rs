@@ -9,8 +9,9 @@ use http::request::Parts;
 
 use crate::calls::{self, deadline};
 
-/// The heads that a connection remembers, and the bytes of the longest.
+/// The most heads that a connection caches.
 const CACHED: usize = 8;
+/// A head that occupies more bytes than this is not cached.
 const MAX_CACHED_BYTES: usize = 4 << 10;
 
 /// What a header occupies beside its name and value.
@@ -18,7 +19,7 @@ const HEADER_BYTES: usize = 100;
 
 /// The method, the target and the headers of a gRPC call, without `grpc-timeout`.
 pub struct RequestHead {
-    /// They have no extensions.
+    /// The method, the URI and the headers, without extensions.
     pub parts: Parts,
     derived: OnceLock<Box<dyn Any + Send + Sync>>,
 }
@@ -27,7 +28,7 @@ impl RequestHead {
     /// What the handler derives from this head and its connection. `derive` runs for the first request only.
     ///
     /// # Panics
-    /// An earlier call had another type.
+    /// An earlier call of this method used another type `T`.
     pub fn derived<T: Any + Send + Sync>(&self, derive: impl FnOnce() -> T) -> &T {
         self.derived.get_or_init(|| Box::new(derive())).downcast_ref().expect("a handler derives one type")
     }
@@ -44,7 +45,7 @@ pub(crate) fn head_bytes(uri: &http::Uri, headers: &http::HeaderMap) -> usize {
 pub(super) struct Heads(Vec<Arc<RequestHead>>);
 
 impl Heads {
-    /// The head of a call, and its timeout. An error if that is malformed.
+    /// Returns the shared head of a call, and its timeout. Fails if `grpc-timeout` is malformed.
     pub(super) fn share(
         &mut self,
         mut parts: Parts,
@@ -60,7 +61,7 @@ impl Heads {
         }
         let is_kept = head_bytes(&parts.uri, &parts.headers) <= MAX_CACHED_BYTES;
         if is_kept {
-            // Copies, since each of these may keep a whole read buffer of h2.
+            // Copy the URI and the header values, since each may be a slice that keeps a whole read buffer of h2 alive.
             parts.uri = parts.uri.path().parse().unwrap_or(parts.uri);
             for value in parts.headers.values_mut() {
                 if let Ok(copy) = HeaderValue::from_bytes(value.as_bytes()) {

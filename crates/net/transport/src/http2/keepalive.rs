@@ -1,4 +1,4 @@
-//! Pings a silent client, and ends its connection if it stays silent.
+//! Pings a silent client, and closes its connection if it stays silent.
 //!
 //! As in Go's server, anything that arrives counts as a response: the ping may wait behind a long download.
 
@@ -22,9 +22,9 @@ pub(super) struct Keepalive {
     /// The bytes that the connection has received, and when their number last changed.
     reads: u64,
     last_seen: Instant,
-    /// Whether the timer runs for the timeout.
+    /// Whether the client has been silent for `interval`, so that the timer now runs for `timeout`.
     is_overdue: bool,
-    /// Whether a ping is unanswered. h2 sends only one at a time.
+    /// Whether a ping was ever sent. h2 allows a further ping only after the previous one was acknowledged.
     has_pinged: bool,
 }
 
@@ -46,7 +46,7 @@ impl Keepalive {
         })
     }
 
-    /// Call it after the connection has read its socket.
+    /// Sends a ping if one is due, and fails if the client has timed out. Call it after the connection has read its socket.
     pub(super) fn poll(&mut self, context: &mut Context<'_>, now: Instant) -> io::Result<()> {
         let reads = self.connection.received();
         if reads != self.reads {

@@ -2,7 +2,7 @@
 //!
 //! **Problem.** A task, a timer and a parsed head for each call cost more than the store does for a short one.
 //!
-//! **Idea.** One task serves a connection with all its streams. It takes all requests that have arrived, polls the calls that
+//! **Idea.** One task serves a connection with all its streams. It accepts all requests that have arrived, polls the calls that
 //! can proceed, and then writes their responses together.
 //!
 //! | module | contents |
@@ -46,16 +46,16 @@ use credit::{Credit, Crediting};
 use keepalive::Keepalive;
 use streams::Streams;
 
-/// The work of a connection before the other connections of its thread are served. Polling a stream counts as one.
+/// The units of work after which a connection yields to the other connections of its thread. Polling a stream is one unit.
 const WORK_PER_TURN: usize = 256;
 
-/// The work of reading from the socket and writing to it once.
+/// The units of work that one read and one write of the socket count for.
 const IO_WORK: usize = 32;
 
-/// The most that the window of a connection grows for requests that wait. HTTP/2's windows end at 2 GiB.
+/// The most bytes by which the connection's window grows for requests that wait for memory. An HTTP/2 window cannot exceed 2 GiB.
 const MAX_WAITING: usize = i32::MAX as usize - CONNECTION_WINDOW as usize;
 
-/// How long a client without open streams may take to confirm the first GOAWAY. An idle one may not read its socket at all.
+/// How long a client without open streams has to acknowledge the first GOAWAY. An idle client may not read its socket at all.
 const GOAWAY_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(500);
 
 /// Serves a connection until it ends. Once `closing` is ready, a first GOAWAY asks the client to send no more requests. A second one
@@ -63,12 +63,12 @@ const GOAWAY_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(500
 pub(crate) async fn serve(
     mut socket: impl AsyncRead + AsyncWrite + Unpin,
     settings: Http2,
-    answer: impl RequestHandler,
+    handler: impl RequestHandler,
     client: Arc<Client>,
     protocols: Protocols,
     closing: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let mut stream_window = answer.budget().map_or(WIDE_STREAM_WINDOW, |budget| budget.stream_window());
+    let mut stream_window = handler.budget().map_or(WIDE_STREAM_WINDOW, |budget| budget.stream_window());
     let credit = Arc::new(Credit::default());
     let handshake =
         Box::pin(settings.builder(stream_window).handshake(Crediting::new(&mut socket, Arc::clone(&credit))));
@@ -78,7 +78,7 @@ pub(crate) async fn serve(
     let (account, mut window) = (client.connection.clone(), CONNECTION_WINDOW);
     let (mut closing, mut unconfirmed, mut received_at_goaway) = (pin!(closing.fuse()), None, None);
     let (mut streams, mut requests) =
-        (Streams::new(answer, client, protocols, Arc::clone(&credit)), VecDeque::new());
+        (Streams::new(handler, client, protocols, Arc::clone(&credit)), VecDeque::new());
     // Ready with false once the connection has ended, and with true if it has more to do.
     let mut turn = |context: &mut Context<'_>| {
         if closing.as_mut().poll(context).is_ready() {
@@ -102,7 +102,7 @@ pub(crate) async fn serve(
             if wide > stream_window && connection.set_initial_window_size(wide as u32).is_ok() {
                 credit.withhold(wide.saturating_sub(initial.max(stream_window)));
                 stream_window = wide;
-                // The next turn sends it.
+                // Wake the task, so that its next poll sends the new SETTINGS frame.
                 context.waker().wake_by_ref();
             }
             if unconfirmed
@@ -116,7 +116,7 @@ pub(crate) async fn serve(
             if let Some(keepalive) = &mut keepalive {
                 keepalive.poll(context, now)?;
             }
-            // What these send wakes this task through h2.
+            // If an expired call sends a response here, h2 wakes this task to write it.
             streams.poll_timer(context);
             if requests.is_empty() && streams.sleep(context) {
                 requests.shrink_to(64);
@@ -137,7 +137,7 @@ pub(crate) async fn serve(
         tokio::task::yield_now().await;
     }
     drop(connection);
-    // A client that still reads also sends window updates. One that has ignored the GOAWAY is idle, and would only delay the stop.
+    // A client that has sent anything since the GOAWAY, such as window updates, is still reading, so wait for it to close. Waiting for an idle client would only delay the shutdown.
     if received_at_goaway.is_some_and(|received| account.received() > received) {
         tls::close(socket).await;
     }

@@ -1,6 +1,6 @@
 //! Sends a response as the windows allow.
 //!
-//! A long response or a stream reserves its own memory, and is read only as the client takes it. A short one exists as a whole.
+//! A long response or a stream reserves its own memory, and is read only as fast as the client reads. A *short* response is in memory as a whole.
 //! If it cannot be sent at once, it counts against the budget for short calls ([`Backlog`]). If that has no room, the connection's
 //! new unary calls are refused before they have any effect. Its streams, such as lease renewals, continue.
 
@@ -23,13 +23,13 @@ use tonic::body::Body;
 
 use crate::calls;
 
-/// The memory of the short responses of a connection that h2 holds until the socket has room. Further ones wait here.
+/// The most bytes of a connection's short responses that h2 may buffer until the socket has room. Further responses wait in the [`Backlog`].
 const MAX_BUFFERED: usize = 64 << 10;
 
 /// The memory of a stream with an unsent response, beside that response.
 const STREAM_BYTES: usize = 1 << 10;
 
-/// The frames of a body that are sent before other streams have a turn. Short ones go on until they fill a write to the socket.
+/// A body yields to other streams once it has sent both this many frames and [`BYTES_PER_TURN`] bytes, so that even small frames fill a write to the socket.
 const FRAMES_PER_TURN: usize = 64;
 const BYTES_PER_TURN: usize = 32 << 10;
 
@@ -39,15 +39,17 @@ const FRAME_HEADER: usize = 9;
 pub(super) struct Backlog {
     budget: Option<Budget>,
     client: admission::Client,
+    /// The number of waiting responses.
     responses: usize,
-    /// Those for which the budget had no room.
+    /// The number of waiting responses for which the budget had no room.
     excess: usize,
-    /// Whether the client has read any of them since the last tick. They share its window, so that is progress for all.
+    /// Whether the client has read from any waiting response since the last tick. The responses share the connection's window, so that counts as progress for all.
     pub(super) has_moved: bool,
-    /// The memory of those that h2 holds.
+    /// The bytes of the short responses that h2 buffers.
     buffered: Arc<AtomicUsize>,
-    /// The slots that wait until h2 holds fewer, in order and as a set.
+    /// The streams that wait until h2 buffers less, in order. A stream is identified by its *slot*, its index in `streams`.
     turns: VecDeque<usize>,
+    /// The slots in `turns`, for finding duplicates.
     waiting: BTreeSet<usize>,
 }
 
@@ -98,7 +100,7 @@ impl Backlog {
         !self.turns.is_empty() && self.has_room()
     }
 
-    /// Takes the slot of that response.
+    /// Removes and returns the slot of the next response that may continue.
     pub(super) fn next_turn(&mut self) -> Option<usize> {
         let slot = self.has_turn().then(|| self.turns.pop_front())??;
         self.waiting.remove(&slot);
@@ -113,7 +115,7 @@ impl Backlog {
         self.excess > 0
     }
 
-    /// `short` is the length of a response that has no reservation of its own.
+    /// Counts a response that has to wait. `short` is its length, if it has no reservation of its own.
     fn add(&mut self, short: Option<usize>) -> Unsent {
         let mut unsent = Unsent::default();
         if let (Some(budget), Some(bytes)) = (&self.budget, short.map(|length| STREAM_BYTES + length)) {
@@ -138,11 +140,11 @@ impl Backlog {
 /// A response whose headers were sent.
 pub(super) struct Sender {
     stream: SendStream<Bytes>,
-    /// None if `data` is the only message of a successful call.
+    /// The rest of the response. `None` if `data` is the only message of a successful call.
     body: Option<Body>,
     /// What is left of the last frame of the body.
     data: Bytes,
-    /// Whether it exists as a whole, and has no reservation of its own.
+    /// Whether the response is in memory as a whole, and has no reservation of its own.
     is_short: bool,
     is_call: bool,
     unsent: Option<Box<Unsent>>,
@@ -173,14 +175,14 @@ impl Sender {
         })
     }
 
-    /// Sends more. Ready once the stream has ended, with an error if the client has ended it.
+    /// Sends more of the response. Ready once the stream has closed, with an error if the client has closed it.
     pub(super) fn poll(
         &mut self,
         slot: usize,
         backlog: &mut Backlog,
         context: &mut Context<'_>,
     ) -> Poll<Result<(), h2::Error>> {
-        // First, or a stream of responses would take the reset for an error of its requests, and not for a cancellation.
+        // Check for a reset before polling the body. Otherwise a bidirectional stream would see the reset as an error of its requests, and not as a cancellation.
         if self.body.is_some() && self.stream.poll_reset(context)?.is_ready() {
             return Poll::Ready(Ok(()));
         }
@@ -219,7 +221,7 @@ impl Sender {
         Poll::Pending
     }
 
-    /// Waits until the windows have room for any of so many bytes, and returns for how many.
+    /// Waits until the windows have room for at least one of `bytes` bytes, and returns how many fit.
     fn poll_capacity(&mut self, bytes: usize, context: &mut Context<'_>) -> Poll<Result<usize, h2::Error>> {
         self.stream.reserve_capacity(bytes);
         loop {
@@ -243,7 +245,7 @@ impl Sender {
         }
         let length = ready!(self.poll_capacity(self.data.len().min(MAX_BUFFERED), context))?;
         backlog.has_moved |= self.unsent.is_some();
-        // An empty rest would still own the data and their reservation.
+        // Move the whole buffer if it fits: after a split, the empty remainder would keep the data and their reservation alive.
         let mut part = if length == self.data.len() {
             std::mem::take(&mut self.data)
         } else {
@@ -256,13 +258,13 @@ impl Sender {
         Poll::Ready(self.stream.send_data(part, false))
     }
 
-    /// Counts a second. Returns whether the client has not read for too long. A blocked socket is judged in `traffic`.
+    /// Counts a second of waiting. Returns whether the response must be canceled because the client does not read. `traffic` handles a socket that is blocked as a whole.
     pub(super) fn tick(&mut self, backlog: &Backlog) -> bool {
         let (Some(unsent), Some(budget)) = (&mut self.unsent, &backlog.budget) else { return false };
         let connection = &backlog.client.connection;
         let is_excused = backlog.has_moved || connection.is_blocked();
         unsent.stalled_seconds = if is_excused { 0 } else { unsent.stalled_seconds + 1 };
-        budget.gives_up_reader(connection, unsent.stalled_seconds)
+        budget.should_cancel_response(connection, unsent.stalled_seconds)
     }
 
     /// Ends the stream of a client that does not read.
@@ -278,7 +280,7 @@ impl Sender {
     }
 }
 
-/// Adds the headers that the response to a request other than a gRPC call has over HTTP/1.1, too.
+/// Adapts the response to a request that is not a gRPC call: adds the headers that hyper adds over HTTP/1.1, removes those that HTTP/2 forbids, and drops the body for a HEAD request.
 pub(super) fn page(mut response: Response<Body>, is_head: bool) -> Response<Body> {
     if let Ok(date) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())) {
         response.headers_mut().entry(DATE).or_insert(date);

@@ -1,7 +1,6 @@
 //! Runs the requests of a connection inside its task.
 //!
-//! Each stream has a slot with a waker. The future of a gRPC call lives in a cell that the next call reuses. One timer serves all
-//! deadlines: it is set for the earliest, and usually finds that this call has long ended.
+//! Each stream occupies a *slot* of a vector, which has its waker. The future of a gRPC call lives in a *cell*, a heap allocation that the next call reuses. One timer serves all deadlines: it is set for the earliest, and usually finds that this call has completed long ago.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -39,19 +38,22 @@ type Cell<F> = Pin<Box<Option<F>>>;
 
 /// The streams of a connection. `F` is the future of a gRPC call.
 pub(super) struct Streams<A, F> {
-    answer: A,
+    handler: A,
     client: Arc<Client>,
     protocols: Protocols,
     credit: Arc<Credit>,
     slots: Vec<Slot<F>>,
+    /// The indexes of the slots without a stream.
     free: Vec<usize>,
+    /// The empty cells.
     cells: Vec<Cell<F>>,
     woken: Arc<Woken>,
+    /// The slots that were woken, and wait to be polled.
     ready: VecDeque<usize>,
     heads: Heads,
     backlog: Backlog,
     timer: Pin<Box<Sleep>>,
-    /// No deadline and no tick is earlier. None if the timer is not needed.
+    /// When the timer fires. No deadline and no tick is earlier. `None` if the timer is not needed.
     due: Option<Instant>,
     next_tick: Option<Instant>,
 }
@@ -67,18 +69,20 @@ struct Stream<F> {
 }
 
 enum Phase<F> {
-    /// With its deadline. A stream of responses keeps its deadline itself.
+    /// A gRPC call that has no response yet, with its deadline. Once a stream of responses has begun, its body enforces the deadline.
     Call(Cell<F>, Option<Instant>),
+    /// Any other request that has no response yet.
     Page(BoxFuture<'static, Response<Body>>),
+    /// The response is being sent.
     Send(Sender),
 }
 
 impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
-    pub(super) fn new(answer: A, client: Arc<Client>, protocols: Protocols, credit: Arc<Credit>) -> Self {
+    pub(super) fn new(handler: A, client: Arc<Client>, protocols: Protocols, credit: Arc<Credit>) -> Self {
         Streams {
-            backlog: Backlog::new(answer.budget(), client.connection.clone()),
+            backlog: Backlog::new(handler.budget(), client.connection.clone()),
             heads: Heads::default(),
-            answer,
+            handler,
             client,
             protocols,
             credit,
@@ -102,7 +106,7 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
         call: impl Fn(&A, &Client, GrpcRequest) -> F,
     ) -> usize {
         self.woken.take(&mut self.ready);
-        // Streams that have waited for room go first, so that others cannot keep taking it.
+        // Streams that have waited for room in h2's buffer go first, so that other streams cannot starve them.
         let mut polled = 0;
         while polled < limit
             && let Some(slot) = self.backlog.next_turn()
@@ -145,7 +149,7 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
                 return respond.send_reset(Reason::REFUSED_STREAM);
             }
             let (is_head, request) = (parts.method == Method::HEAD, Request::from_parts(parts, body));
-            let page = handler::page(self.answer.clone(), Arc::clone(&self.client), self.protocols, request);
+            let page = handler::page(self.handler.clone(), Arc::clone(&self.client), self.protocols, request);
             Phase::Page(Box::pin(async move { response::page(page.await, is_head) }))
         } else {
             let (head, timeout) = match self.heads.share(parts) {
@@ -156,7 +160,7 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
             deadline.into_iter().for_each(|deadline| self.wake_at(deadline));
             let mut cell = self.cells.pop().unwrap_or_else(|| Box::pin(None));
             let request = GrpcRequest { head, body, began: now, deadline, is_backlogged };
-            cell.set(Some(call(&self.answer, &self.client, request)));
+            cell.set(Some(call(&self.handler, &self.client, request)));
             Phase::Call(cell, deadline)
         };
         let slot = self.free.pop().unwrap_or_else(|| {
@@ -224,7 +228,7 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
         }
     }
 
-    /// Ends the calls whose deadline has passed, and those whose client does not read.
+    /// Cancels the calls whose deadline has passed, and those whose client does not read.
     pub(super) fn poll_timer(&mut self, context: &mut Context<'_>) {
         while self.due.is_some() && self.timer.as_mut().poll(context).is_ready() {
             let now = tokio::time::Instant::now().into_std();
@@ -263,7 +267,7 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
         self.slots.truncate(used);
         self.slots.shrink_to(2 * used);
         self.free.retain(|&slot| slot < used);
-        // Low slots are used first, so that the next call of this finds more to free.
+        // Reuse low slots first, so that the next trim can truncate more.
         self.free.sort_unstable_by(|a, b| b.cmp(a));
         self.free.shrink_to_fit();
         self.cells = Vec::new();

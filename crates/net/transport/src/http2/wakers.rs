@@ -1,4 +1,4 @@
-//! Wakes single streams of a connection, whose task polls only those.
+//! Wakes single streams of a connection, so that its task polls only the streams that can proceed. A stream is identified by its *slot*, its index in the connection's table of streams.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,18 +7,19 @@ use std::task::{Wake, Waker};
 
 use parking_lot::Mutex;
 
-/// What has happened to the streams of a connection since its task last ran.
+/// The slots that were woken since the connection's task last ran.
 #[derive(Default)]
 pub(super) struct Woken(Mutex<Lists>);
 
 #[derive(Default)]
 struct Lists {
     slots: VecDeque<usize>,
-    /// Set while the task sleeps.
+    /// The waker of the connection's task, while that task sleeps.
     task: Option<Waker>,
 }
 
 impl Woken {
+    /// Applies `change`, and wakes the task if it sleeps.
     fn post(&self, change: impl FnOnce(&mut Lists)) {
         let mut lists = self.0.lock();
         change(&mut lists);
@@ -34,7 +35,7 @@ impl Woken {
         ready.append(&mut lists.slots);
     }
 
-    /// Wakes `task` when something happens. False if something has happened already.
+    /// Registers `task` to be woken with the next slot. Returns false if a slot is woken already, so that the task must not sleep.
     pub(super) fn sleep(&self, task: &Waker) -> bool {
         let mut lists = self.0.lock();
         lists.task = lists.slots.is_empty().then(|| task.clone());

@@ -1,10 +1,8 @@
 //! What a cluster remembers about its backups: where they are, and how they are protected.
 //!
-//! The record is replicated state, so new leaders, replicas, snapshots and restored clusters have it too. Each member adds its own
-//! flags when it starts, and each verdict about a member's data. The leader adds the rest. The crate `backup` has the rules that use the record.
+//! The record is replicated state, so new leaders, replicas, snapshots and restored clusters have it too. Each member records its own flags when it starts. A consistency check that finds a diverged member records that. The leader records the location and the policy. The crate `backup` has the rules that use the record.
 //!
-//! Members of etcd and of release 0.8.0 skip these entries. So the record is not compared between members, and the leader repeats
-//! its part before each full backup.
+//! Members of etcd and of release 0.8.0 skip these entries. So the record is not compared between members, and the leader proposes the location and the policy again before each full backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +14,7 @@ use crate::member::{from_json, to_json};
 use crate::rejection::Failure;
 use crate::tables::{Tables, damage};
 
-/// The key of the row in the table of the cluster.
+/// The key of the record's row in the table `cluster`.
 const ROW: &[u8] = b"cairnBackups";
 
 /// The replicated state about the backups.
@@ -25,22 +23,22 @@ const ROW: &[u8] = b"cairnBackups";
 pub struct Record {
     /// Where the last leader has written backups.
     pub location: Option<Location>,
-    /// True if that leader belonged to the cluster from which this one was restored or promoted, which may run on other machines.
+    /// True if the leader that recorded `location` belonged to the cluster from which this one was restored or promoted, which may run on other machines.
     pub is_location_inherited: bool,
-    /// How the last leader has protected them.
+    /// How the last leader has protected the backups.
     pub policy: Policy,
     /// The flags of each member at its last start with `--backup-url`, by its ID.
     pub members: BTreeMap<u64, Flags>,
     /// Set if this cluster began as a copy of another one, by `replica promote --copy`. It is the location of that cluster, or the
     /// default value if that cluster had recorded none.
     pub copied_from: Option<Location>,
-    /// The members whose data was found to differ from the majority's, now or earlier.
+    /// The IDs of the members whose data has ever been found to differ from the majority's.
     pub differing: BTreeSet<u64>,
-    /// A full backup before this index may be one that such a member has written.
+    /// The Raft index from which full backups are trusted. An earlier one may have been written by a member in `differing`.
     pub trusted_from: u64,
 }
 
-/// A directory or a bucket in which the cluster has left a marker.
+/// A directory or a bucket to which the cluster writes backups. The cluster recognizes it by a marker that it has created there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Location {
@@ -50,7 +48,7 @@ pub struct Location {
     pub marker: String,
     /// For a directory, the file system that it is on.
     pub volume: Option<Volume>,
-    /// True if the marker replaces one that was lost together with the backups.
+    /// True if the marker replaces an earlier marker that was lost together with the backups.
     pub follows_loss: bool,
 }
 
@@ -60,7 +58,7 @@ pub struct Location {
 pub struct Volume {
     /// Where the file system is mounted.
     pub mount_point: String,
-    /// A hash of its type, of its device or server, and of the directory's path within it.
+    /// A hash of the file system's type, its device or server, and the directory's path within it.
     pub id: String,
 }
 
@@ -68,13 +66,13 @@ pub struct Volume {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Policy {
-    /// Whether they must be encrypted.
+    /// Whether backups must be encrypted.
     pub is_encrypted: bool,
-    /// Which of them are kept, in the syntax of `--backup-retention`.
+    /// Which backups are kept, in the syntax of `--backup-retention`.
     pub retention: Option<String>,
 }
 
-/// The flags of one member that concern the protection.
+/// The flags of one member that affect the [`Policy`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Flags {
@@ -93,7 +91,7 @@ pub enum KeyFlag {
     Unset,
     /// The flag names a key.
     Key,
-    /// The flag is not given, but an unknown setting has nearly its name.
+    /// The flag is not given, but an unknown setting has a similar name, which is probably a typo.
     Misspelled,
     /// The flag is `none`.
     Off,
@@ -158,7 +156,7 @@ impl Record {
         self.differing.retain(|member| !removed.contains(member));
     }
 
-    /// The record of a new cluster that begins with this state. It has members and log indexes of its own.
+    /// The record that a new cluster inherits from this one. Member IDs and log indexes are dropped, since they mean nothing in the new cluster.
     fn inherited(self) -> Record {
         let Record { location, policy, copied_from, .. } = self;
         Record {
@@ -180,7 +178,7 @@ impl Record {
         Record { policy, ..self.inherited() }
     }
 
-    /// The record of a promoted replica. A copy keeps the policy, but gives up the location.
+    /// The record of a promoted replica. With `is_copy`, the source cluster keeps running, so the new cluster inherits the policy but not the location.
     #[must_use]
     pub fn promoted(self, is_copy: bool) -> Record {
         if !is_copy {

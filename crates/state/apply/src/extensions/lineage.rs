@@ -1,19 +1,17 @@
 //! The incarnation of a cluster, and the fence of a promotion.
 //!
-//! A cluster ID follows from flags, so a restored, forced or recreated cluster has the ID of the original and another log. The
-//! *incarnation* is a random number in the replicated state that tells them apart. A cluster gets one for its first replica. A restore
-//! and a takeover drop it, and `--force-new-cluster` and a promotion replace it.
+//! A cluster ID is derived from flags, so a restored, forced or recreated cluster has the ID of the source cluster but a different log. The *incarnation* is a random number in the replicated state that distinguishes them. A cluster gets an incarnation when its first replica connects. A restore and a conversion from etcd drop it, and `--force-new-cluster` and a promotion replace it.
+//!
+//! A *planned promotion* first raises a fence in the source cluster, which stops its writes. It then either lifts the fence again, or *hands over* to the replica, which is final. A *failover* is a promotion while the source cluster is unreachable.
 //!
 //! ```text
 //!             Raise                    HandOver
-//!   writable ───────▶ fenced for one ───────────▶ handed over, for good
+//!   writable ───────▶ fenced for one ───────────▶ handed over (final)
 //!            ◀─────── replica
 //!              Lift
 //! ```
 //!
-//! A replica keeps the revisions of its source only after it has applied the `HandOver` that names its new incarnation. The log orders
-//! that entry against every `Lift` and against the entries of other replicas, so at most one side accepts writes. Each change
-//! names the fence that it is meant for, so a delayed one has no effect on a later fence.
+//! A replica keeps the revisions of its source only after it has applied the `HandOver` that names its new incarnation. The log orders that entry against every `Lift` and against the entries of other replicas, so at most one side accepts writes. Each change carries the number of its fence, so a delayed change has no effect on a later fence.
 //!
 //! A fence freezes keys, leases and users. So every process that has applied the final fence can compute the first state of the
 //! next incarnation from its own data and a small [`Succession`].
@@ -26,13 +24,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::member::{Member, to_json};
 
-/// The key of the row in the table of the cluster.
+/// The key of the lineage's row in the table `cluster`.
 pub(crate) const ROW: &[u8] = b"cairnLineage";
 
-/// The most forced starts that are remembered.
+/// The maximum length of [`Lineage::forced_from`].
 const MAX_FORCED: usize = 64;
 
-/// The incarnation of a cluster, its origin and its fence.
+/// The incarnation of a cluster, its predecessors and its fence.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
     /// The incarnation; 0 before the first replica.
@@ -42,17 +40,17 @@ pub struct Lineage {
     pub predecessor: u64,
     /// Whether the predecessor has handed over, so that this incarnation has all of its revisions.
     pub is_continuous: bool,
-    /// The number of the present fence, or of the next one.
+    /// The number of the raised fence, or of the next fence if none is raised. Lifting a fence increments it.
     pub fence_number: u64,
     /// Set while writes are refused.
     pub fence: Option<Fence>,
-    /// How this incarnation began, after a planned promotion. Release 5b93d97e stores none.
+    /// How this incarnation began, if it began with a planned promotion. The early release built from commit 5b93d97e does not store this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub succession: Option<Succession>,
-    /// The incarnations for whose failover a fence was raised. Release 0.7.0 stores none, so no command's effect may depend on them.
+    /// The incarnations of the promoted replicas whose failover has raised a fence here. Release 0.7.0 does not store this field, so no command's effect may depend on it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failovers: Vec<u64>,
-    /// The incarnations that forced starts have replaced by this one. Their failovers count against it. Release 0.7.0 stores none either.
+    /// The earlier incarnations of this cluster that forced starts have replaced. A failover away from one of them also applies to this incarnation. Release 0.7.0 does not store this field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub forced_from: Vec<u64>,
 }
@@ -66,16 +64,16 @@ pub struct Succession {
     pub fence_number: u64,
     /// The new incarnation.
     pub incarnation: u64,
-    /// Its only member.
+    /// The only member of the new incarnation.
     pub member: Member,
-    /// The index of its first state.
+    /// The Raft index of the new incarnation's first state.
     pub index: u64,
-    /// The term of that state.
+    /// The Raft term of the new incarnation's first state.
     pub term: u64,
 }
 
 impl Succession {
-    /// Whether a state with this lineage has all data of the predecessor.
+    /// Whether a state with this lineage is the predecessor at its final fence, and so has all of the predecessor's data.
     pub fn fits(&self, lineage: &Lineage) -> bool {
         (lineage.incarnation, lineage.fence_number) == (self.predecessor, self.fence_number)
             && lineage.fence.is_some()
@@ -87,14 +85,14 @@ impl Succession {
 pub struct Fence {
     /// The ID of the replica that is being promoted.
     pub replica: u64,
-    /// Its name.
+    /// The name of that replica.
     pub name: String,
     /// The incarnation to which the cluster has handed over.
     pub successor: Option<u64>,
-    /// The peer URLs of the successor. Release 5b93d97e names none.
+    /// The peer URLs of the successor. The early release built from commit 5b93d97e does not store them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peer_urls: Vec<String>,
-    /// A replica with this name has replaced the cluster in a failover.
+    /// Whether the replica has already replaced the cluster in a failover.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_failover: bool,
 }
@@ -110,13 +108,13 @@ impl Lineage {
         self.fence.as_ref().is_some_and(|fence| fence.successor.is_some() || fence.is_failover)
     }
 
-    /// Returns false if the command has no effect.
+    /// Sets the incarnation, if the current one is `replaces`. Returns false if it is not, and the command has no effect.
     pub(crate) fn set_incarnation(&mut self, incarnation: u64, replaces: u64) -> bool {
         let is_meant = self.incarnation == replaces;
         if is_meant {
             let Lineage { fence_number, fence, failovers, mut forced_from, .. } = std::mem::take(self);
             forced_from.extend((replaces != 0).then_some(replaces));
-            // A flag that stays set forces at every start.
+            // The list is bounded, because a member whose `--force-new-cluster` stays set gets a new incarnation at every start.
             forced_from.drain(..forced_from.len().saturating_sub(MAX_FORCED));
             *self =
                 Lineage { incarnation, fence_number, fence, failovers, forced_from, ..Lineage::default() };
@@ -136,7 +134,7 @@ impl Lineage {
                 self.fence =
                     Some(Fence { replica, name, successor: None, peer_urls: Vec::new(), is_failover });
             }
-            // An unfinished planned promotion has raised it, or another member.
+            // A failover finds a fence already raised, by an unfinished planned promotion or by another member that learned of the failover first.
             (Ok(FenceAction::Raise), Some(fence)) if command.failover != 0 => {
                 (fence.name, fence.is_failover) = (command.name.clone(), true);
             }
@@ -157,7 +155,7 @@ impl Lineage {
     }
 }
 
-/// Whether `op` writes the lineage. Members that ran etcd or an earlier release at the time do not, so it is not compared.
+/// Whether `op` writes the lineage. Members that ran etcd or an earlier release at the time do not write that row, so the running sum ignores it.
 pub(crate) fn is_row(op: &TableOp) -> bool {
     op.table == Table::Cluster && op.key == ROW
 }

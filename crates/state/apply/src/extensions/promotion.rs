@@ -14,14 +14,13 @@ use crate::cluster::{Cluster, member_row, write_conf_state};
 use crate::extensions::lineage::{Lineage, Succession};
 use crate::machine::Machine;
 use crate::member::Member;
-use crate::recovery::{Facts, Surviving, Verdict, Way, decide};
+use crate::recovery::{RecoveryFacts, Surviving, RecoveryDecision, RecoveryKind, decide};
 use crate::rejection::Failure;
 use crate::run::lease_row;
 use crate::snapshot::Installed;
 use crate::state_sum::StateSum;
 
-/// The gaps between the two logs. The source goes on with elections and logins, and its other replicas can continue in the new
-/// cluster only if that is ahead of them.
+/// How far the new incarnation's Raft index is ahead of the source's; [`TERM_GAP`] is the same for the term. The fenced source still appends entries for elections and logins, and its other replicas can switch to the new cluster only if that is ahead of them.
 const INDEX_GAP: u64 = 1_000_000_000;
 const TERM_GAP: u64 = 1_000;
 
@@ -34,8 +33,7 @@ impl Succession {
 }
 
 impl Machine {
-    /// Begins `incarnation` with `member` alone, durably and in one transaction. Every lease gets its whole time again. Unless the
-    /// source has handed over to it, revisions are raised by `bump` and compacted for clients. Open the machine again to use it.
+    /// Begins `incarnation` with `member` as its only member, durably and in one transaction. Every lease gets its full TTL again. Unless the source cluster has handed over to this incarnation, the revision is raised by `bump`, and clients see all earlier revisions as compacted. Open the machine again to use it.
     ///
     /// # Errors
     /// The disk failed, or the revision would be too high. The disk has the state from before.
@@ -43,7 +41,7 @@ impl Machine {
         self.promote_as(member, incarnation, bump, false)
     }
 
-    /// As [`Machine::promote`], for a copy beside which the source goes on. The copy will not write to the source's backups.
+    /// Like [`Machine::promote`], for a copy whose source cluster keeps running. The copy will not write to the source's backup location.
     ///
     /// # Errors
     /// Those of [`Machine::promote`].
@@ -67,14 +65,14 @@ impl Machine {
             index: index.0 + INDEX_GAP,
             term: term.0 + TERM_GAP,
         };
-        let verdict = decide(Facts {
-            way: Way::Promotion,
+        let decision = decide(RecoveryFacts {
+            recovery_kind: RecoveryKind::Promotion,
             surviving: Surviving::Nothing,
             is_explicit: true,
             has_every_write: old.successor() == Some(incarnation),
             is_fenced: old.fence.is_some(),
         });
-        self.begin_incarnation(&succession, (verdict == Verdict::RaiseRevision).then_some(bump), is_copy)
+        self.begin_incarnation(&succession, (decision == RecoveryDecision::RaiseRevision).then_some(bump), is_copy)
     }
 
     /// Applies the empty `entry`, and with it raises the revision by `bump` and compacts for clients, durably and in one transaction.
@@ -93,7 +91,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Adds the row of the raised revision to the batch, and returns the changes that compact the earlier ones.
+    /// Raises the revision by `bump`, by inserting a row without a key at the new revision. Returns the table changes that make the earlier revisions compacted for clients.
     fn skip_revisions(&self, bump: u64) -> Result<Vec<TableOp>, Failure> {
         let last = self.writer.current_revision();
         let raised = last.checked_add_unsigned(bump);
@@ -102,7 +100,7 @@ impl Machine {
         Ok(self.cluster.tenancy.clone().skip_revisions(self.store.compact_revision(), last, revision))
     }
 
-    /// Makes the first state of the successor of this one, durably and in one transaction.
+    /// Turns this fenced state into the first state of its successor incarnation, durably and in one transaction.
     ///
     /// # Errors
     /// The disk failed, and the process must stop.
@@ -117,7 +115,7 @@ impl Machine {
         Ok(Installed { revision: self.writer.current_revision() })
     }
 
-    /// Changes the disk. `bump` is none after a handover.
+    /// Writes the first state of the new incarnation to the disk, and leaves the machine's memory stale. `bump` is `None` after a handover, when the revisions continue.
     fn begin_incarnation(
         &mut self,
         succession: &Succession,
@@ -143,7 +141,7 @@ impl Machine {
             lineage.row(),
             old.backups.clone().promoted(is_copy).row(),
         ]);
-        // The members that would clear these are gone. Only a planned promotion has checked that the data are not corrupt.
+        // The members that raised the alarms are gone and cannot clear them, so they are deleted. CORRUPT stays unless the promotion was planned, since only a planned promotion has verified the data.
         let is_obsolete = |alarm: &AlarmMember| is_continuous || alarm.alarm != AlarmType::Corrupt as i32;
         let alarms = self.alarms.get(AlarmType::None.into()).filter(is_obsolete);
         ops.extend(alarms.map(|alarm| TableOp::delete(Table::Alarm, alarm.encode_to_vec())));

@@ -1,14 +1,11 @@
 //! Repairs: members that the cluster has removed in order to add them again without their damaged data.
 //!
-//! A repair begins with an ordinary removal whose context is a [`Repair`]. The context is kept as the value of the removed
-//! member's row. etcd ignores both the context and that value, so it applies the same change and writes
-//! a row with the same key. For that reason a repair never decides how an entry is applied; only the leader reads it, to
-//! decide what it proposes next. Everything else about a repair follows from the member list:
+//! A repair begins with an ordinary removal whose context is a [`Repair`]. The context is kept as the value of the removed member's row. etcd ignores both the context and that value, so it applies the same change and writes a row with the same key. For that reason a repair never decides how an entry is applied; only the leader reads it, to decide what it proposes next. The member returns under a new ID, as the *successor*. The progress of a repair follows from the member list:
 //!
 //! | the successor is | the repair |
 //! |---|---|
 //! | neither a member nor removed | waits until the leader adds it |
-//! | a learner that has not started, or is owed a vote | waits until it has caught up |
+//! | a learner that has not started, or that replaces a voter | waits until it has caught up |
 //! | anything else | is over |
 
 use backend::{Table, TableOp};
@@ -18,18 +15,18 @@ use crate::cluster::Cluster;
 use crate::machine::Machine;
 use crate::member::Member;
 
-/// The kind of the alarm for a damaged member whose repair cannot go on. Unlike etcd's kinds, it refuses no requests.
+/// The alarm type for a damaged member whose repair cannot proceed. Unlike etcd's alarms, it does not make the cluster refuse requests.
 pub const REPAIR_BLOCKED: i32 = 100;
 
-/// The place that the cluster keeps for a member that it has removed for a repair.
+/// How a member that was removed for a repair is to be added again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repair {
     /// The id under which the member returns.
     pub successor: u64,
-    /// Its peer URLs.
+    /// The member's peer URLs.
     #[serde(rename = "peerURLs")]
     pub peer_urls: Vec<String>,
-    /// Whether it was a learner, and so remains one.
+    /// Whether the removed member was a learner. If so, its successor is not promoted.
     #[serde(rename = "isLearner")]
     pub is_learner: bool,
 }

@@ -1,11 +1,8 @@
 //! Restores a backup as the first state of a new cluster.
 //!
-//! Keys, leases, alarms, users and versions stay. The old members are removed, and the new ones are in the
-//! state from the start. Their logs begin right behind it, as after a snapshot.
+//! Keys, leases, alarms, users and versions stay. The old members are removed, and the new ones are in the state from the start. Their logs begin with the entry after the state's index, as after a snapshot.
 //!
-//! The store is built beside the place of the data directory, opened as a start would, and renamed last. The members are in the
-//! state at the index and term that etcd's restore gives, so that members restored by either agree. Raised revisions leave a row
-//! without a key, as etcd's do; it counts in the hash and nowhere else.
+//! The caller builds the store next to the data directory, opens it as a start would, and renames it into place last. The state gets the same index and term as in etcd's restore, so that members restored by etcd and by Cairn agree. Raising the revision (a *bump*) writes a row without a key, as etcd does; only `HashKV` counts that row.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Seek};
@@ -26,7 +23,7 @@ use crate::shared::Shared;
 /// The result of a restore.
 #[derive(Clone, Debug)]
 pub struct Restored {
-    /// Index and term behind which the log begins, and the raft configuration.
+    /// The index and term after which the log begins, and the raft configuration.
     pub meta: SnapshotMeta,
     /// The new compacted revision, if revisions were raised.
     pub bumped_to: Option<i64>,
@@ -48,9 +45,7 @@ impl Restored {
 /// Writes the state in `body`, an etcd backend file, durably to `backend`, which must be new, as the first
 /// state of a cluster of `members`. All members must restore the same file.
 ///
-/// `bump` raises the revision by so much above the newest one and compacts everything before. So clients that
-/// have seen later revisions than the backup's do not see different data at the same revisions, and their
-/// watches end. A cluster that keeps history compacts only for its clients.
+/// `bump` raises the revision by this amount and compacts everything before. So clients that have seen later revisions than the backup's do not see different data at the same revisions, and their watches are canceled. A cluster that keeps history compacts only for its clients.
 ///
 /// # Errors
 /// The body is damaged or of a cluster with a later version, the disk failed, or the revision would be too
@@ -64,8 +59,7 @@ pub fn restore(
     restore_received(backend, backend.receive_anew(body)?, members, bump, &Policy::default())
 }
 
-/// As [`restore`], for a state that is on disk already and has no position. `policy` is that of the newest backups at the
-/// location from which the state was read.
+/// As [`restore`], for a state that is on disk already and has no Raft index yet. `policy` is that of the newest backups at the location from which the state was read.
 ///
 /// # Errors
 /// Those of [`restore`].
@@ -110,13 +104,13 @@ pub fn restore_received(
     Ok(Restored { meta: SnapshotMeta { conf_state, index, term }, bumped_to })
 }
 
-/// The raised revision: as in etcd above the newest row, unless the compacted revision is higher.
+/// Computes the bumped revision. As in etcd it is `newest + bump`, unless that is not above the compacted revision; then it is `compacted + bump`.
 fn raised(newest: i64, compacted: i64, bump: u64) -> Result<i64, Failure> {
     let by = i64::try_from(bump).ok();
     let above = |revision: i64| by.and_then(|by| revision.checked_add(by));
     above(newest)
         .and_then(|revision| if revision > compacted { Some(revision) } else { above(compacted) })
-        // The next write needs one more.
+        // The next write needs a revision above this one.
         .filter(|revision| *revision < i64::MAX)
         .ok_or(Failure::NoRevision)
 }
@@ -126,7 +120,7 @@ mod tests {
     use super::raised;
 
     #[test]
-    fn revisions_rise_above_all_that_there_was_and_not_beyond_the_last() {
+    fn a_bump_exceeds_all_revisions_without_overflow() {
         let max = i64::MAX as u64;
         let cases = [
             (0, -1, 5, Some(5)),

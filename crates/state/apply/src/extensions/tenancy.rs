@@ -1,8 +1,6 @@
 //! Tenants and compaction floors: what `cairn tenant` and `--keep-history` keep in the replicated state.
 //!
-//! A *floor* is the revision to which a client sees history compacted. While history is kept, `Compact` only raises its caller's
-//! floor. The user of a tenant has a floor of its own, and all other clients share one. The *real* compaction is etcd's
-//! command, and follows later ([`Tenancy::expired`], [`Tenancy::next_cut`]).
+//! A *floor* is the revision to which a client sees history compacted. While history is kept, `Compact` only raises its caller's floor. The user of a tenant has a floor of its own, and all other clients share one. The *real* compaction, which removes the versions, is etcd's command. It follows when the history has expired ([`Tenancy::expired`]), or earlier as a *cut* if space runs short ([`Tenancy::next_cut`]). The picture has a tenant named `shop`:
 //!
 //! ```text
 //!   real compaction      floor of shop    shared floor      current revision
@@ -39,7 +37,7 @@ pub use self::tenants::{Tenant, Tenants};
 use crate::rejection::{Failure, Rejection};
 use crate::tables::{Tables, damage};
 
-/// The rows in the table of the cluster: one for the kept history, one for each tenant by name, and one for each floor by user.
+/// The key prefix of this module's rows in the table `cluster`. There is one row for the kept history, one for each tenant by name, and one for each floor by user.
 const ROWS: &[u8] = b"cairnTenancy/";
 const HISTORY: &[u8] = b"history";
 const TENANT: &[u8] = b"tenant/";
@@ -48,7 +46,7 @@ const FLOOR: &[u8] = b"floor/";
 /// The user under which the floor of all clients without a tenant is stored.
 const SHARED: &str = "";
 
-/// For so long, a client that does not compact holds back the real compaction that others have asked for.
+/// The longest time for which the low floor of a client that never compacts can delay a real compaction that other clients have requested.
 pub const FLOOR_HOLD: Duration = Duration::from_secs(3_600);
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -57,12 +55,12 @@ struct KeptHistory {
     seconds: u64,
     #[prost(message, optional, tag = "2")]
     cut: Option<Cut>,
-    /// In ascending order.
+    /// The ranges of skipped revisions, in ascending order.
     #[prost(message, repeated, tag = "3")]
     gaps: Vec<Gap>,
 }
 
-/// A restore or an unplanned promotion has skipped the revisions between these two.
+/// The revisions strictly between `from` and `to`, which a restore or a failover has skipped when it raised the revision.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 struct Gap {
     #[prost(int64, tag = "1")]
@@ -72,7 +70,7 @@ struct Gap {
 }
 
 impl KeptHistory {
-    /// The revision after the first eighth of those that were written between two others.
+    /// The revision that lies one eighth of the way from `compacted` to `current`, not counting skipped revisions.
     fn first_eighth(&self, compacted: i64, current: i64) -> i64 {
         let length = |gap: &Gap| (gap.to - gap.from.max(compacted)).max(0);
         let skipped: i64 = self.gaps.iter().map(length).sum();
@@ -91,7 +89,7 @@ impl KeptHistory {
 pub struct Tenancy {
     history: KeptHistory,
     tenants: Arc<Tenants>,
-    /// By user. A floor outlives its tenant, until the real compaction has passed it.
+    /// The floors by user name. A floor outlives its tenant, until the real compaction has passed it.
     floors: BTreeMap<String, i64>,
 }
 
@@ -106,7 +104,7 @@ impl Tenancy {
         &self.tenants
     }
 
-    /// Whether history is kept or there is a tenant, so that all members have shown that they know them.
+    /// Whether history is kept or a tenant exists. Either implies that all members support these features, since that is checked before they are enabled.
     pub fn is_on(&self) -> bool {
         self.history.seconds > 0 || !self.tenants.is_empty()
     }
@@ -126,18 +124,18 @@ impl Tenancy {
         self.stored_floor(user).max(store.compact_revision())
     }
 
+    /// The floor of a user without regard to the real compaction; -1 for none. A user without a tenant gets the shared floor, unless its own former floor is higher.
     fn stored_floor(&self, user: &str) -> i64 {
         let of = |user| self.floors.get(user).copied().unwrap_or(-1);
         if self.tenants.of_user(user).is_some() { of(user) } else { of(user).max(of(SHARED)) }
     }
 
-    /// No client has asked to compact beyond this revision.
+    /// The highest revision to which any client has compacted; -1 if there is no floor.
     pub fn highest_floor(&self) -> i64 {
         self.floors.values().copied().max().unwrap_or(-1)
     }
 
-    /// The revision up to which history is no longer wanted: it is older than `--keep-history`, and below all floors, or below
-    /// one and older than [`FLOOR_HOLD`]. `revision_ago` returns the revision that was current so long ago, if that is known.
+    /// The revision to which the real compaction may advance. History expires when it is older than `--keep-history`, and is either below all floors, or below some floor and older than [`FLOOR_HOLD`]. `revision_ago` maps an age to the revision that was current at that time, if that is known.
     ///
     /// `has_retention` means that automatic compaction raises the shared floor. No tenant's compaction passes that floor then.
     pub fn expired(&self, has_retention: bool, revision_ago: impl Fn(Duration) -> Option<i64>) -> i64 {
@@ -149,8 +147,7 @@ impl Tenancy {
         unused.min(retained).min(ago(self.keep_history()))
     }
 
-    /// The two commands that remove the oldest eighth of history because space is short, as far as a client has compacted it.
-    /// None if nothing is kept.
+    /// The two commands of a cut: one records the reason, and one compacts. A cut removes the oldest eighth of the history, but does not pass the highest floor. `None` if no history below that floor is left.
     pub fn next_cut(&self, store: &Store, reason: &str) -> Option<(StateChange, CompactionRequest)> {
         let compacted = store.compact_revision();
         let eighth = self.history.first_eighth(compacted, store.current_revision());
@@ -158,8 +155,8 @@ impl Tenancy {
         if planted::is("cut-passes-floors") {
             revision = eighth;
         }
-        let note = TenancyChange::Cut(Cut { revision, reason: reason.to_owned() });
-        (revision > compacted).then(|| (note.into(), CompactionRequest { revision, physical: false }))
+        let cut_record = TenancyChange::Cut(Cut { revision, reason: reason.to_owned() });
+        (revision > compacted).then(|| (cut_record.into(), CompactionRequest { revision, physical: false }))
     }
 
     /// The reason of the last real compaction, if it was a cut.
@@ -168,7 +165,7 @@ impl Tenancy {
         Some(&cut.reason)
     }
 
-    /// The command that compacts for a user, if that is not the real compaction.
+    /// The command that raises the floor of `user` in place of a compaction. `None` if compactions are not deferred, so the real compaction is to be proposed.
     pub fn raise_floor(&self, user: &str, revision: i64) -> Option<StateChange> {
         let user = if self.tenants.of_user(user).is_some() { user } else { SHARED }.to_owned();
         self.defers_compaction().then(|| TenancyChange::RaiseFloor(RaiseFloor { user, revision }).into())
@@ -179,7 +176,7 @@ impl Tenancy {
         self.history.gaps.iter().any(|gap| gap.from < revision && revision < gap.to)
     }
 
-    /// The rows that make clients see all as compacted when revisions jump `from` one `to` another. Kept history stays.
+    /// Returns the table changes that make clients see all earlier revisions as compacted, when the revision jumps from `from` to `to`. If history is kept, only the floors rise, and the history stays.
     pub(crate) fn skip_revisions(mut self, compacted: i64, from: i64, to: i64) -> Vec<TableOp> {
         if self.history.seconds == 0 {
             return vec![mvcc::compacted_to(to)];
@@ -245,7 +242,7 @@ impl Tenancy {
         op
     }
 
-    /// Reads the rows.
+    /// Loads the kept history, the tenants and the floors from the table `cluster`.
     pub(crate) fn load(tables: &impl Tables) -> Result<Tenancy, Failure> {
         let (mut tenancy, mut tenants, mut damaged) = (Tenancy::default(), Vec::new(), None);
         let mut read = |name: &[u8], value: &[u8]| {
@@ -276,7 +273,7 @@ fn row(kind: &[u8], name: &str, value: Option<Vec<u8>>) -> TableOp {
     }
 }
 
-/// Whether `op` writes the tenancy. Members that run etcd do not, so it is not compared.
+/// Whether `op` writes the tenancy. Members that run etcd do not write these rows, so the running sum ignores them.
 pub(crate) fn is_row(op: &TableOp) -> bool {
     op.table == Table::Cluster && op.key.starts_with(ROWS)
 }

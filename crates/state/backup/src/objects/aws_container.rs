@@ -1,7 +1,6 @@
 //! The credentials of a container's role, from the endpoint in `AWS_CONTAINER_CREDENTIALS_FULL_URI`.
 //!
-//! `object_store` uses that endpoint only together with a token file, and otherwise signs as the machine. It also panics if that
-//! file ends with a line break. As in the AWS SDKs, the token is optional, and its file takes precedence over its variable.
+//! `object_store` uses that endpoint only together with a token file, and otherwise signs with the machine's role. It also panics if that file ends with a line break. So this module replaces its provider. As in the AWS SDKs, the token is optional, and the token file takes precedence over the token variable.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,7 +22,7 @@ use super::bucket::one_line;
 /// Credentials are renewed this long before they expire.
 const RENEWAL: TimeDelta = TimeDelta::minutes(5);
 
-/// The delays between the attempts of one request for credentials, and the number of those attempts.
+/// The delays between the attempts of one request for credentials.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
 const ATTEMPTS: usize = 4;
 
@@ -35,7 +34,7 @@ pub(super) enum Token {
     File(PathBuf),
 }
 
-/// The endpoint, and the last credentials from it.
+/// A credential provider that queries the container's endpoint, and caches the last credentials.
 pub(super) struct Container {
     client: HttpClient,
     url: String,
@@ -129,7 +128,7 @@ impl CredentialProvider for Container {
         let mut last = self.last.lock().await;
         let issued = match last.clone().filter(|last| Utc::now() < last.expires) {
             Some(valid) if Utc::now() + RENEWAL < valid.expires => valid,
-            // The next request tries the renewal again.
+            // The cached credentials are still valid, so a failed renewal is only retried by the next request.
             Some(valid) => self.request().await.unwrap_or_else(|error| {
                 tracing::warn!(error, "cannot renew the container's AWS credentials; using the present ones");
                 valid

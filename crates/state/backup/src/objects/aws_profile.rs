@@ -1,7 +1,6 @@
 //! Profiles in `~/.aws/credentials` and `~/.aws/config`, which `object_store` does not read.
 //!
-//! The order is that of the AWS SDKs: a profile named in the URL, keys or a web identity in the environment, the profile in
-//! `AWS_PROFILE` or the default one, and last the role of the container or the machine.
+//! Credentials are searched in the order of the AWS SDKs: a profile named in the URL, keys or a web identity in the environment, the profile in `AWS_PROFILE` or the default one, and last the role of the container or the machine.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,16 +13,16 @@ use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential
 
 use super::bucket::Environment;
 
-/// Sources of credentials that need more than the two files.
+/// The keys of credential sources that need more than the two files, and are not supported.
 const UNSUPPORTED: [&str; 4] = ["role_arn", "credential_process", "sso_session", "sso_start_url"];
 
-/// The endpoint for S3 in the `services` section that a profile names. It takes precedence over the profile's own.
+/// The endpoint for S3 in the `services` section that a profile names. That endpoint takes precedence over the profile's `endpoint_url`.
 const S3_ENDPOINT: &str = "services.s3.endpoint_url";
 
-/// Nested keys are joined to their parent with a dot.
+/// The settings of a profile. A nested key is joined to its parent with a dot.
 type Settings = BTreeMap<String, String>;
 
-/// Who chose the profile.
+/// Where the profile's name came from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Chosen {
     Url,
@@ -44,7 +43,7 @@ impl Profile {
     /// The profile to use, if there is one.
     ///
     /// # Errors
-    /// The profile was asked for by name, is needed for credentials, and cannot be read.
+    /// The profile was named explicitly, is needed for credentials, and cannot be read.
     pub(super) fn find(in_url: Option<String>, environment: &Environment) -> Result<Option<Profile>, String> {
         let (name, chosen) = match (in_url, environment.get("AWS_PROFILE")) {
             (Some(name), _) => (name, Chosen::Url),
@@ -72,7 +71,7 @@ impl Profile {
         self.settings.get(key).map(String::as_str)
     }
 
-    /// The `services` section that the profile names, if its file has none of that name.
+    /// The name of the `services` section that the profile refers to, if the file lacks that section. [`Files::read`] removes the key when it finds the section.
     pub(super) fn missing_services(&self) -> Option<&str> {
         self.get("services")
     }
@@ -80,7 +79,7 @@ impl Profile {
     /// Adds the settings that the environment has not set. Also returns whether the profile supplies the credentials.
     ///
     /// # Errors
-    /// The profile was asked for by name, and its credentials are of an unsupported kind.
+    /// The profile was named explicitly, and its credentials are of an unsupported kind.
     pub(super) fn configure(self, mut builder: AmazonS3Builder) -> Result<(AmazonS3Builder, bool), String> {
         let mut has_credentials = !self.is_overridden;
         let unsupported = UNSUPPORTED.iter().find(|key| self.get(key).is_some());

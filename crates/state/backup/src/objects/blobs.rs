@@ -1,4 +1,4 @@
-//! Deletes single blobs. The library sends only batches to Azure, which need permission to write the container itself.
+//! Deletes Azure blobs one by one. `object_store` sends only batch deletes to Azure, and those need permission to write the container itself.
 
 use std::fmt::Write as _;
 
@@ -8,7 +8,7 @@ use object_store::azure::{AzureAuthorizer, AzureCredentialProvider};
 use object_store::client::{HttpClient, HttpRequestBody};
 use object_store::path::Path;
 
-/// A container.
+/// A client of one Azure container.
 pub(super) struct Blobs {
     pub(super) client: HttpClient,
     pub(super) credentials: AzureCredentialProvider,
@@ -18,7 +18,7 @@ pub(super) struct Blobs {
 }
 
 impl Blobs {
-    /// It is no error if the blob is gone.
+    /// Deletes one blob. A blob that does not exist is no error.
     pub(super) async fn delete(&self, path: &Path) -> Result<(), Error> {
         let failed = |why: String| Error::Generic { store: "MicrosoftAzure", source: why.into() };
         let mut url = format!("{}/", self.url);

@@ -1,5 +1,5 @@
 //! Configures the client of a bucket. Options in the URL take precedence over the environment, and the environment over an
-//! AWS profile.
+//! AWS profile. "The library" is the crate `object_store`.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -42,7 +42,7 @@ pub(super) enum Service {
     Azure,
 }
 
-/// Environment variables, each as [`one_line`]. An empty one counts as unset.
+/// Environment variables, with their values cleaned by [`one_line`]. An empty variable counts as unset.
 #[derive(Default)]
 pub(super) struct Environment(BTreeMap<String, String>);
 
@@ -72,8 +72,7 @@ impl Environment {
     }
 }
 
-/// A value without the blanks around it and the line breaks that a Secret may have. The library panics if it cannot put a value
-/// into a header.
+/// Removes surrounding whitespace and all control characters from a value, such as the line break in a Kubernetes Secret. The library panics if it cannot put a value into a header.
 pub(super) fn one_line(value: &str) -> String {
     value.trim().replace(char::is_control, "")
 }
@@ -92,8 +91,7 @@ impl Options {
         self.0.remove(name).filter(|value| !value.is_empty())
     }
 
-    /// The remaining options, as the library's keys. `variable` names the place for a secret: URLs appear in logs and in
-    /// process lists.
+    /// Converts the remaining options to the library's keys. Secrets are refused, since URLs appear in logs and in process lists. For a key that is a secret, `variable` returns the environment variable to use instead.
     fn settings<Key: FromStr>(
         self,
         variable: impl Fn(&Key) -> Option<&'static str>,
@@ -115,9 +113,9 @@ impl Options {
 pub(super) struct Bucket {
     pub(super) store: Arc<dyn ObjectStore>,
     pub(super) parts: Arc<dyn MultipartStore>,
-    /// For servers that reject bulk deletes.
+    /// A client for servers that reject bulk deletes.
     pub(super) single_deletes: Option<Arc<SingleDeletes>>,
-    /// For buckets with Object Lock, which reject uploads without a checksum. Some other servers reject those with one.
+    /// A client that adds a checksum to uploads, which buckets with Object Lock require. It is not the default, because some other servers reject checksums.
     pub(super) checksummed: Option<Arc<AmazonS3>>,
 }
 
@@ -128,10 +126,10 @@ pub(super) enum SingleDeletes {
 }
 
 impl Bucket {
-    /// Adds the settings that have no effect to `warnings`.
+    /// Creates the clients of the bucket `name`. Adds a warning for each setting that has no effect.
     ///
     /// # Errors
-    /// An option is invalid, or a file with credentials or certificates.
+    /// An option is invalid, or a file with credentials or certificates cannot be used.
     pub(super) fn open(
         service: Service,
         name: &str,
@@ -172,8 +170,7 @@ impl Bucket {
     }
 }
 
-/// Applies the options for connections, which the library would accept and ignore. Each takes effect here or gets a
-/// warning. None is an error, since members of 0.7.0 have started with all of them.
+/// Applies the connection options, which the library would accept and ignore. Each option takes effect here or causes a warning. None is an error, since release 0.7.0 accepted all of them.
 fn connector(
     service: Service,
     options: &mut Options,
@@ -201,7 +198,7 @@ fn connector(
         let is_on = ["1", "true", "on", "yes", "y"].contains(&value.to_ascii_lowercase().as_str());
         let mut ignore = |why: &str| warnings.push(format!("{name} is ignored: {why}"));
         match (key, duration) {
-            (Key::Timeout | Key::ReadTimeout, Some(limit)) => connector.silence = limit,
+            (Key::Timeout | Key::ReadTimeout, Some(limit)) => connector.stall_timeout = limit,
             (Key::ConnectTimeout, Some(limit)) => connector.connect_timeout = limit,
             (Key::Timeout | Key::ReadTimeout | Key::ConnectTimeout, None) => {
                 ignore("the value must be a duration, such as 90s or 5m");
@@ -212,9 +209,9 @@ fn connector(
                 proxies.http = Some(Proxy::parse(name, value));
                 proxies.https.clone_from(&proxies.http);
             }
-            // The library applies this one.
+            // The library applies this option itself.
             (Key::DefaultContentType, _) => {}
-            // These ask for what Cairn does anyway.
+            // These values request what Cairn does anyway.
             (Key::AllowHttp | Key::Http1Only, _) if is_on => {}
             (Key::AllowInvalidCertificates | Key::Http2Only, _) if !is_on => {}
             (Key::AllowHttp, _) => ignore(
@@ -228,7 +225,7 @@ fn connector(
             _ => ignore("this option is not supported"),
         }
     }
-    // The library would parse them again, by other rules.
+    // Remove the connection options, since the library would parse them again by other rules.
     options.0.retain(|name, _| key_of(name).is_none_or(|key| key == Key::DefaultContentType));
     Connector { proxies: Arc::new(proxies), ..connector }
 }
@@ -387,7 +384,7 @@ fn azure(
     };
     let endpoint = builder.get_config_value(&AzureKey::Endpoint);
     check_endpoint(endpoint.clone())?;
-    // The library derives other hosts for these two.
+    // For the emulator and for Fabric, the library derives another host, which the client for single deletes does not know.
     let is_set = |key| builder.get_config_value(&key).is_some_and(|value| value != "false");
     let has_other_host =
         is_set(AzureKey::UseEmulator) || endpoint.is_none() && is_set(AzureKey::UseFabricEndpoint);
@@ -406,13 +403,13 @@ fn azure(
     Ok(Bucket { single_deletes, ..Bucket::of(store) })
 }
 
-/// The library counts from the first attempt, so the limit includes the time in which that may time out.
+/// The library's retry policy. Its time limit counts from the first attempt, so the limit includes the timeout of that attempt.
 pub(super) fn retry(connector: &Connector) -> RetryConfig {
-    let attempt = connector.silence.max(connector.connect_timeout);
+    let attempt = connector.stall_timeout.max(connector.connect_timeout);
     RetryConfig { max_retries: 5, retry_timeout: attempt + RETRY, ..RetryConfig::default() }
 }
 
-/// The library panics at the first request if the endpoint is not a URL.
+/// Checks that the endpoint is an HTTP URL. Otherwise the library would panic at the first request.
 fn check_endpoint(endpoint: Option<String>) -> Result<(), &'static str> {
     match endpoint.map(|endpoint| endpoint.parse::<Uri>()) {
         None => Ok(()),
@@ -423,7 +420,7 @@ fn check_endpoint(endpoint: Option<String>) -> Result<(), &'static str> {
     }
 }
 
-/// Likewise for the names that become parts of the host and the path.
+/// Checks the names that become parts of a URL's host and path. The library would panic on an invalid one.
 fn check_names(in_host: &str, bucket: &str) -> Result<(), &'static str> {
     let url = format!("https://x{in_host}/{bucket}").parse::<Uri>();
     url.map(drop).map_err(|_| "the bucket, region or account has characters that are not allowed in a URL")

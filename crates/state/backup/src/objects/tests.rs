@@ -163,7 +163,7 @@ async fn a_conflict_without_an_object_is_retried() {
 }
 
 #[tokio::test]
-async fn an_equal_object_is_not_overwritten_and_another_one_is() {
+async fn an_object_is_overwritten_only_if_its_bytes_differ() {
     let server = Server::plain().await;
     let objects = server.open();
     for (bytes, overwrites) in [("one", 0), ("one", 0), ("two", 1)] {
@@ -279,7 +279,7 @@ async fn two_parts_are_in_flight() {
 }
 
 #[tokio::test]
-async fn parts_are_equal_whatever_the_pieces() {
+async fn upload_parts_have_equal_sizes_for_any_piece_sizes() {
     let pieces = pieces(&["a", "bcdefgh", "ij"]);
     let mut content =
         Content { name: "a", size: 10, pieces, rest: Bytes::new(), received: 0, is_closed: false };
@@ -367,7 +367,7 @@ async fn profiles_supply_keys_and_settings_in_the_order_of_the_aws_tools() {
 }
 
 #[tokio::test]
-async fn the_role_of_a_container_signs_with_any_kind_of_token_and_never_gives_way_to_the_machine() {
+async fn container_credentials_take_precedence_with_any_token_kind() {
     let (bucket, issuer, machine) = (Server::plain().await, Server::plain().await, Server::plain().await);
     let issue = |key: &str, minutes: i64| {
         let expires = (chrono::Utc::now() + chrono::TimeDelta::minutes(minutes)).to_rfc3339();
@@ -464,9 +464,9 @@ async fn a_setting_without_effect_gets_a_warning_and_the_bucket_works() {
 #[tokio::test]
 async fn the_timeout_in_the_url_applies() {
     // It accepts connections, and never responds.
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let timed_out = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let objects =
-        open(&format!("s3://b?timeout=10ms&endpoint=http://{}", silent.local_addr().unwrap()), &KEYS);
+        open(&format!("s3://b?timeout=10ms&endpoint=http://{}", timed_out.local_addr().unwrap()), &KEYS);
     let error = objects.unwrap().put("a", Vec::new()).await.unwrap_err().to_string();
     let took_the_default = error.contains("in 30") && !error.contains("ms - ");
     assert!(error.contains("the request to the bucket timed out") && !took_the_default, "{error}");
@@ -477,8 +477,8 @@ fn a_request_that_has_timed_out_has_time_for_a_retry() {
     let mut connector = crate::http::Connector::new(tls::Client::default());
     for _ in 0..2 {
         let retry = bucket::retry(&connector);
-        assert!(retry.retry_timeout > connector.silence + retry.backoff.max_backoff);
-        connector.silence *= 10;
+        assert!(retry.retry_timeout > connector.stall_timeout + retry.backoff.max_backoff);
+        connector.stall_timeout *= 10;
     }
 }
 
@@ -628,7 +628,7 @@ async fn azure_accepts_the_variables_of_its_tools() {
 }
 
 #[test]
-fn parts_grow_before_there_are_too_many() {
+fn the_part_size_grows_to_stay_below_the_part_limit() {
     let sizes = [9 << 20, 45_000 << 20, (45_000 << 20) + 1, 1 << 40];
     assert_eq!(sizes.map(|size| part_bytes(size) >> 20), [5, 5, 6, 117]);
 }

@@ -155,7 +155,7 @@ fn a_time_in_a_gap_is_refused() {
 }
 
 #[test]
-fn a_wrong_clock_and_a_leader_that_was_away_lose_only_their_own_times() {
+fn a_wrong_clock_or_absent_leader_affects_only_its_own_times() {
     simulate(async || {
         let scene = Scene::after(60, &plan()).await;
         let (cluster, mut unknown, mut known) = (&scene.cluster, Vec::new(), Vec::new());
@@ -217,8 +217,8 @@ fn a_copy_with_the_same_url_is_reported_and_never_wins_or_prunes() {
 
             crate::retire(&scene.archive, status.conflicts[0], |_| {}).await.unwrap();
             scene.assert_newest_is_restored().await;
-            let rivals = crate::find(&scene.archive, Until::Newest.into()).await.unwrap().retired_rivals;
-            assert_eq!(rivals.iter().map(|(timeline, _)| *timeline).collect::<Vec<_>>(), status.conflicts);
+            let competitors = crate::find(&scene.archive, Until::Newest.into()).await.unwrap().retired_competitors;
+            assert_eq!(competitors.iter().map(|(timeline, _)| *timeline).collect::<Vec<_>>(), status.conflicts);
             let of_copy = Wanted { timeline: Some(status.conflicts[0]), until: Until::Newest };
             let (found, state) = restore(&scene.archive, of_copy).await.unwrap();
             assert_eq!(Some(state), copy.state(found.moment.index));
@@ -229,7 +229,7 @@ fn a_copy_with_the_same_url_is_reported_and_never_wins_or_prunes() {
 }
 
 #[test]
-fn a_new_timeline_replaces_a_dead_one_whose_moments_stay_and_expire_later() {
+fn a_replaced_timeline_stays_restorable_until_it_expires() {
     simulate(async || {
         let Scene { bucket, archive, cluster: old, .. } = Scene::after(300, &plan()).await;
         let time = old.time() - 100;
@@ -391,7 +391,7 @@ fn the_leader_replaces_a_backup_in_which_a_verification_has_found_damage() {
 }
 
 #[test]
-fn a_paused_leader_that_stops_after_its_successor_is_no_second_cluster() {
+fn a_paused_leader_that_stops_late_causes_no_conflict() {
     for unsaved in [0, 2] {
         simulate(async || {
             let scene = Scene::after(30, &plan()).await;
@@ -409,7 +409,7 @@ fn a_paused_leader_that_stops_after_its_successor_is_no_second_cluster() {
 }
 
 #[test]
-fn a_manifest_that_arrives_minutes_after_a_leader_change_is_no_second_cluster() {
+fn a_late_manifest_after_a_leader_change_causes_no_conflict() {
     simulate(async || {
         let mut scene = Scene::after(30, &plan()).await;
         let slow = scene.bucket.store.client(|| async {
@@ -432,7 +432,7 @@ fn a_manifest_that_arrives_minutes_after_a_leader_change_is_no_second_cluster() 
 }
 
 #[test]
-fn a_stopping_leader_does_not_take_a_copy_for_its_successor() {
+fn a_stopping_leader_distinguishes_a_copy_from_its_successor() {
     simulate(async || {
         let scene = Scene::after(30, &plan()).await;
         let copy = scene.cluster.cloned(5, 1);
@@ -585,7 +585,7 @@ fn a_manifest_that_is_lost_with_its_marker_is_noticed_by_its_increment() {
 }
 
 #[test]
-fn a_fresh_copy_does_not_win_before_the_original_writes_again() {
+fn a_restore_waits_for_the_source_of_a_fresh_copy() {
     let cases = [(false, false), (true, false), (true, true)];
     for ((is_clone, has_stopped), kind) in
         cases.into_iter().flat_map(|case| [0, 1, 2].map(|kind| (case, kind)))
@@ -624,7 +624,7 @@ fn a_fresh_copy_does_not_win_before_the_original_writes_again() {
 }
 
 #[test]
-fn a_moment_that_only_a_copy_has_needs_its_timeline() {
+fn restoring_a_state_of_a_copy_requires_its_timeline() {
     for is_retired in [true, false] {
         simulate(async || {
             let Scene { bucket, archive, cluster, process } = Scene::after(30, &plan()).await;
@@ -712,7 +712,7 @@ async fn write_as_first_release(bucket: &Bucket, manifest: &Manifest, history: u
 }
 
 #[test]
-fn the_first_release_may_prune_and_may_begin_the_next_timeline() {
+fn pruning_and_new_timelines_of_the_first_release_are_recognized() {
     simulate(async || {
         let Scene { bucket, archive, cluster, process } = Scene::after(200, &plan()).await;
         drop(process);
@@ -742,7 +742,7 @@ fn the_first_release_may_prune_and_may_begin_the_next_timeline() {
 }
 
 #[test]
-fn a_new_leader_reports_a_folder_of_its_own_at_once_and_a_shared_one_never() {
+fn a_new_leader_reports_only_an_unshared_folder_at_once() {
     for is_shared in [true, false] {
         simulate(async || {
             let scene = Scene::after(10, &plan()).await;

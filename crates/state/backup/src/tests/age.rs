@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::cluster::{Cluster, Process, scratch};
 use super::{Bucket, CLUSTER, Damage, plan, simulate};
-use crate::manifest::Name;
+use crate::manifest::ManifestName;
 use crate::{Archive, Catalog, Keys, Objects, Parent, Plan, Until, Usage};
 
 struct Scene {
@@ -67,7 +67,7 @@ impl Scene {
     async fn delete_group(&self, distance: u64) {
         let catalog = Catalog::load(&self.archive).await.unwrap();
         let base = catalog.entries[0].manifest.full.index + distance;
-        for Name { file, .. } in catalog.names.iter().filter(|name| name.full == base) {
+        for ManifestName { file, .. } in catalog.names.iter().filter(|name| name.full == base) {
             for folder in ["published", "manifest"] {
                 self.bucket.damage(&format!("{folder}/{file}"), Damage::Delete).await;
             }
@@ -196,7 +196,7 @@ fn a_log_with_more_empty_entries_than_a_fingerprint_reads_begins_a_new_timeline(
 }
 
 #[test]
-fn segments_outlast_a_leader_change_and_what_release_0_4_deletes() {
+fn segments_survive_leader_changes_and_pruning_by_release_0_4() {
     simulate(async || {
         let scene = Scene::new("1d", "5");
         for next in [1, 2] {
@@ -270,7 +270,7 @@ fn a_leader_keeps_the_backup_before_one_whose_cached_manifest_is_damaged() {
 }
 
 #[test]
-fn an_idle_original_responds_to_a_copy_within_one_round() {
+fn an_idle_source_cluster_responds_to_a_copy_within_one_round() {
     for (is_clone, id) in [(true, CLUSTER), (false, CLUSTER), (false, CLUSTER + 1)] {
         simulate(async || {
             let scene = Scene::new("1d", "5");
@@ -293,7 +293,7 @@ fn an_idle_original_responds_to_a_copy_within_one_round() {
 }
 
 #[test]
-fn an_idle_cluster_is_told_from_a_dead_one() {
+fn an_idle_cluster_is_distinguished_from_a_dead_one() {
     simulate(async || {
         let mut scene = Scene::new("1h", "5");
         let responds = async |archive: &Archive| {
@@ -313,7 +313,7 @@ fn an_idle_cluster_is_told_from_a_dead_one() {
 }
 
 #[test]
-fn a_cluster_with_another_id_is_a_predecessor_only_while_the_first_backup_shows_that() {
+fn a_predecessor_with_another_id_needs_the_first_backup_as_evidence() {
     simulate(async || {
         let mut scene = Scene::new("2m", "1");
         (0..100).for_each(|_| scene.cluster.write());

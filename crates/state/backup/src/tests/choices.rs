@@ -56,7 +56,7 @@ async fn outcomes(history: &str) -> [String; 3] {
 }
 
 #[test]
-fn the_contents_of_the_backups_decide() {
+fn a_restore_selects_the_cluster_by_the_backups_contents() {
     // By hand, unattended, and the warning of the last cluster.
     for (history, expected) in [
         ("0", ["#0", "#0", "none"]),

@@ -32,7 +32,7 @@ use raft::{Entry, EntryKind, Index, Term};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::{Archive, Beginning, Control, Error, Job, Moment, Moments, Plan, Route, Source, Taken, Unsaved};
+use crate::{Archive, DataOrigin, Control, Error, Job, Moment, TimeIndex, Plan, Route, Source, PendingFull, Unsaved};
 
 /// The time at which tests begin, in seconds since 1970.
 pub(super) const EPOCH: i64 = 1_700_000_000;
@@ -143,7 +143,7 @@ pub(super) struct Cluster {
 /// What one member knows.
 #[derive(Default)]
 struct View {
-    moments: Moments,
+    moments: TimeIndex,
     /// The term in which it believes to lead; 0 if it does not.
     leads: AtomicU64,
     is_paused: AtomicBool,
@@ -224,7 +224,7 @@ impl Cluster {
         let inner = self.inner.lock();
         for view in self.views.iter().filter(|view| !view.is_paused.load(Relaxed)) {
             let time = self.time() + view.clock_offset.load(Relaxed);
-            view.moments.note(time);
+            view.moments.sample(time);
             view.moments.applied(inner.log.len() as u64, inner.shared.store.current_revision());
             view.moments.catch_up(time);
             if view.leads.load(Relaxed) != inner.term {
@@ -464,7 +464,7 @@ impl Cluster {
         Member {
             id,
             cluster: Arc::clone(self),
-            beginning: Beginning::default(),
+            beginning: DataOrigin::default(),
             members: Vec::new(),
             tick: crate::writer::TICK,
         }
@@ -503,7 +503,7 @@ impl Drop for Process {
 pub(super) struct Member {
     id: usize,
     cluster: Arc<Cluster>,
-    pub(super) beginning: Beginning,
+    pub(super) beginning: DataOrigin,
     pub(super) members: Vec<crate::Member>,
     /// How soon it notices a change.
     pub(super) tick: Duration,
@@ -550,7 +550,7 @@ impl Source for Member {
         self.leading_term().unwrap_or_else(|| self.cluster.inner.lock().term)
     }
 
-    fn beginning(&self) -> Beginning {
+    fn beginning(&self) -> DataOrigin {
         self.beginning
     }
 
@@ -586,7 +586,7 @@ impl Source for Member {
         self.cluster.dice.next() << 8 | u64::from(self.cluster.number)
     }
 
-    fn moments(&self) -> &Moments {
+    fn moments(&self) -> &TimeIndex {
         &self.view().moments
     }
 
@@ -632,7 +632,7 @@ impl Source for Member {
         Ok(None)
     }
 
-    async fn take(&self) -> Result<Taken, String> {
+    async fn take(&self) -> Result<PendingFull, String> {
         if self.cluster.fails_fulls.load(Relaxed) {
             return Err("the state cannot be read".to_owned());
         }
@@ -651,7 +651,7 @@ impl Source for Member {
                 }
             }
         });
-        Ok(Taken { moment: Moment { time: self.time(), index: meta.index.0, revision }, meta, size, pieces })
+        Ok(PendingFull { moment: Moment { time: self.time(), index: meta.index.0, revision }, meta, size, pieces })
     }
 
     async fn drill(&self, archive: &Archive, route: Route) -> Result<(), Error> {
@@ -659,7 +659,7 @@ impl Source for Member {
         if self.cluster.skips_drills.load(Relaxed) {
             return Err(Error::Skipped("it does not fit".to_owned()));
         }
-        let hash = crate::rehearse(archive, &route, scratch().path(), crate::Room::Unlimited).await?;
+        let hash = crate::replay_for_drill(archive, &route, scratch().path(), crate::Budget::Unlimited).await?;
         let crate::Target::Entry(index) = route.target else {
             unreachable!("a drill restores the end of a manifest")
         };

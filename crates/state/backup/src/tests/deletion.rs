@@ -120,7 +120,7 @@ fn pruning_keeps_the_backup_that_replaces_a_damaged_one() {
 }
 
 #[test]
-fn a_deletion_knows_which_moments_it_loses() {
+fn a_deletion_reports_the_ranges_that_it_loses() {
     let damages = [None, Some((2, Damage::Flip)), Some((3, Damage::Flip)), Some((3, Damage::Delete))];
     for (named, damage) in (1..4).flat_map(|named| damages.map(|damage| (named, damage))) {
         simulate(async || {

@@ -1,4 +1,4 @@
-//! A model of clusters that begin empty, are restored, forced or retired in any order. It checks `standing` and `ancestry`.
+//! A model of clusters that begin empty, are restored, forced or retired in any order. It checks `protected_timelines` and `ancestry`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use super::losses::{Machine, store};
 use super::{Bucket, CLUSTER, plan, simulate};
 use crate::planted::{Fault, PLANTED};
 use crate::{
-    Archive, Beginning, Catalog, Id, Keys, Member, Objects, Parent, Until, find, own_backups, retire,
+    Archive, DataOrigin, Catalog, Id, Keys, Member, Objects, Parent, Until, find, own_backups, retire,
 };
 
 /// Runs a cluster until it stops cleanly. Returns its timeline, and the disk of a member that has stopped halfway.
 async fn run_cluster(
     cluster: &Arc<Cluster>,
-    beginning: Beginning,
+    beginning: DataOrigin,
     archive: &Archive,
     seed: u64,
 ) -> (Id, Arc<Cluster>) {
@@ -40,25 +40,25 @@ fn run(seed: u64) {
         let (dice, bucket) = (Dice::new(seed), Bucket::new());
         let (archive, store) = (bucket.archive(Keys::default()), store(Objects::of(bucket.store.clone())));
         // The last timeline with its lagging disk, and the timelines that no operator has given up.
-        let (mut last, mut standing) = (None::<(Id, Arc<Cluster>)>, BTreeSet::new());
+        let (mut last, mut protected_timelines) = (None::<(Id, Arc<Cluster>)>, BTreeSet::new());
         for number in 0..5 {
             let (mut cluster, mut beginning) =
-                (Cluster::new(seed, number, bucket.began), Beginning::default());
+                (Cluster::new(seed, number, bucket.began), DataOrigin::default());
             let act = *dice.pick(&["empty", "empty", "allowed", "restore", "force"]).unwrap();
             let mut parent = None;
             match (act, last.take()) {
                 ("restore", Some((timeline, _))) => {
                     beginning.parent = Some(Parent { timeline, index: 1, revision: 1 });
                     (beginning.is_restored, parent) = (true, Some(timeline));
-                    standing.clear();
+                    protected_timelines.clear();
                 }
-                ("force", Some((timeline, lagging))) if standing == [timeline].into() => {
+                ("force", Some((timeline, lagging))) if protected_timelines == [timeline].into() => {
                     lagging.elect(0);
                     (cluster, beginning.is_forced, parent) =
                         (lagging.cloned(seed, number), true, Some(timeline));
-                    standing.clear();
+                    protected_timelines.clear();
                 }
-                ("allowed", _) => standing.clear(),
+                ("allowed", _) => protected_timelines.clear(),
                 _ => {
                     beginning.is_unchosen = true;
                     // The bucket may return only after the new cluster has passed the old one's revision.
@@ -68,35 +68,35 @@ fn run(seed: u64) {
             let (timeline, lagging) = run_cluster(&cluster, beginning, &archive, seed).await;
             let listed = Catalog::load(&archive).await.unwrap().timelines().pop().unwrap();
             assert_eq!((listed.id, listed.newest().parent.map(|parent| parent.timeline)), (timeline, parent));
-            if let Some(older) = standing.first().copied().filter(|_| dice.below(2) == 0) {
+            if let Some(older) = protected_timelines.first().copied().filter(|_| dice.below(2) == 0) {
                 retire(&archive, older, drop).await.unwrap();
-                standing.remove(&older);
+                protected_timelines.remove(&older);
             }
             let by_hand = find(&archive, Until::Newest.into()).await.map(|found| found.timeline);
             let unattended =
                 store.unattended(&Machine::default()).await.map(|found| found.unwrap().choice.wanted);
-            let expected = standing.is_empty().then_some(timeline);
+            let expected = protected_timelines.is_empty().then_some(timeline);
             let found = [by_hand.ok(), unattended.ok().and_then(|wanted| wanted.timeline)];
             assert_eq!(found, [expected; 2], "a restore drops data unasked, or asks without cause");
             let report =
                 crate::unrestored(&store.root, CLUSTER, timeline, beginning.is_unchosen).await.unwrap();
-            assert_eq!(report.is_some_and(|report| report.is_own), !standing.is_empty());
+            assert_eq!(report.is_some_and(|report| report.is_own), !protected_timelines.is_empty());
 
-            standing.insert(timeline);
+            protected_timelines.insert(timeline);
             if dice.below(4) == 0 {
                 retire(&archive, timeline, drop).await.unwrap();
-                standing.remove(&timeline);
+                protected_timelines.remove(&timeline);
             }
             let waits = own_backups(&store, CLUSTER, &[]).await.unwrap().unwrap_or_default();
             let named = waits.split("backup retire ").skip(1).map(|rest| rest[..16].parse().unwrap());
-            assert_eq!(BTreeSet::<Id>::from_iter(named), standing);
+            assert_eq!(BTreeSet::<Id>::from_iter(named), protected_timelines);
             last = Some((timeline, lagging));
         }
     });
 }
 
 #[test]
-fn no_start_and_no_restore_drops_a_timeline_unasked() {
+fn only_an_operator_can_drop_a_protected_timeline() {
     seeds::each(0..24, run);
 }
 

@@ -72,7 +72,7 @@ impl Scene {
 }
 
 #[test]
-fn a_job_during_which_leaders_die_waits_longer_each_time_and_the_others_go_on() {
+fn a_job_that_crashes_leaders_backs_off_without_delaying_others() {
     for (job, name) in JOBS {
         simulate(async || {
             let mut scene = Scene::new();
@@ -118,7 +118,7 @@ fn a_stop_or_a_leader_change_delays_no_job_even_if_nothing_may_be_deleted() {
 }
 
 #[test]
-fn a_death_delays_neither_the_first_backup_nor_a_requested_one_for_long() {
+fn a_leader_crash_barely_delays_first_and_requested_backups() {
     simulate(async || {
         let scene = Scene::new();
         let mut process = scene.lead(0);
@@ -207,7 +207,7 @@ fn a_full_folder_is_pruned_to_the_retention_and_no_further() {
 }
 
 #[test]
-fn a_verdict_gets_one_full_backup_from_any_leader_and_costs_no_other() {
+fn a_diverged_member_causes_exactly_one_extra_full_backup() {
     for changes_leader in [false, true] {
         simulate(async || {
             let mut scene = Scene::new();

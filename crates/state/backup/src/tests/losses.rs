@@ -124,7 +124,7 @@ impl World {
         let objects = Objects::of(self.bucket.store.clone()).list("").await.unwrap();
         let names = objects
             .iter()
-            .filter_map(|one| crate::manifest::Name::parse(one.name.split_once("/manifest/")?.1));
+            .filter_map(|one| crate::manifest::ManifestName::parse(one.name.split_once("/manifest/")?.1));
         names.map(|name| (number(name.timeline), name.last)).max()
     }
 

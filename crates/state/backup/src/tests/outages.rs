@@ -14,7 +14,7 @@ use super::{Bucket, CLUSTER, Damage, plan, simulate};
 use crate::manifest::{MANIFESTS, PUBLISHED};
 use crate::planted::{Fault, PLANTED};
 use crate::{
-    Archive, Beginning, Catalog, Keys, Moment, Mounted, Objects, Plan, Schedule, Status, Until, Wanted,
+    Archive, DataOrigin, Catalog, Keys, Moment, Mounted, Objects, Plan, Schedule, Status, Until, Wanted,
 };
 
 type Checked = Result<(), String>;
@@ -75,7 +75,7 @@ struct Run {
     is_slow: Arc<AtomicBool>,
     is_refusing: Arc<AtomicBool>,
     cluster: Arc<Cluster>,
-    beginning: Beginning,
+    beginning: DataOrigin,
     processes: [Option<Process>; 3],
     /// The first revision that this cluster has reported as restorable. A forced or promoted one starts anew.
     first_revision: Option<i64>,
@@ -97,7 +97,7 @@ impl Run {
             location: Location::Healthy,
             is_slow: Arc::default(),
             is_refusing: Arc::default(),
-            beginning: Beginning::default(),
+            beginning: DataOrigin::default(),
             processes: Default::default(),
             first_revision: None,
             reported: 0,
@@ -243,9 +243,9 @@ impl Run {
                     self.bucket.store.replace_share();
                 }
                 self.cluster = self.cluster.promoted(self.seed, self.cluster.number + 1, false);
-                self.beginning = Beginning { is_forced: true, ..Beginning::default() };
+                self.beginning = DataOrigin { is_forced: true, ..DataOrigin::default() };
                 self.start(0);
-                self.beginning = Beginning::default();
+                self.beginning = DataOrigin::default();
                 (1..3).for_each(|id| self.start(id));
                 self.first_revision = None;
             }

@@ -123,7 +123,7 @@ fn a_leader_without_the_key_names_the_flag_and_its_successor_leaves_no_gap() {
 }
 
 #[test]
-fn encryption_ends_by_the_word_none_also_after_the_key_is_lost() {
+fn key_file_none_ends_encryption_even_without_the_key() {
     simulate(async || {
         let bucket = Bucket::new();
         let (plain, cluster) = (bucket.archive(keys(None)), Cluster::new(1, 0, bucket.began));
@@ -142,7 +142,7 @@ fn encryption_ends_by_the_word_none_also_after_the_key_is_lost() {
 }
 
 #[test]
-fn the_word_none_on_one_member_writes_no_clear_text_beside_a_voter_with_the_key() {
+fn key_file_none_on_one_member_does_not_end_encryption() {
     simulate(async || {
         let bucket = Bucket::new();
         let (archive, cluster) = (bucket.archive(keys([1])), Cluster::new(1, 0, bucket.began));
@@ -177,7 +177,7 @@ fn keys_after_none_only_decrypt() {
 }
 
 #[test]
-fn a_restored_cluster_with_another_id_inherits_and_a_stranger_at_the_same_url_does_not() {
+fn a_restored_cluster_inherits_protection_and_an_unrelated_one_does_not() {
     const OF_SNAPSHOT: u8 = 4;
     simulate(async || {
         let bucket = Bucket::new();
@@ -262,7 +262,7 @@ fn the_encryption_and_the_retention_travel_with_the_data_to_another_url() {
 }
 
 #[test]
-fn a_given_retention_decides_and_is_inherited_exactly() {
+fn an_explicit_retention_applies_and_is_inherited_exactly() {
     simulate(async || {
         let bucket = Bucket::new();
         let (archive, cluster) = (bucket.archive(keys(None)), Cluster::new(1, 0, bucket.began));

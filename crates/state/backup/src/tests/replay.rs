@@ -19,7 +19,7 @@ use testkit::Random;
 
 use super::cluster::{Cluster, State, open_snapshot, scratch};
 use super::{Bucket, CLUSTER, keys, plan, simulate};
-use crate::{Archive, Error, Objects, Plan, Room, Route, Schedule, Until};
+use crate::{Archive, Error, Objects, Plan, Budget, Route, Schedule, Until};
 
 const VALUE: usize = 300_000;
 
@@ -73,7 +73,7 @@ fn a_replay_removes_compacted_versions_as_it_goes() {
     simulate(async || {
         // Without a limit, the buffer is larger, and another thread removes the versions.
         for (room, overwrites, most) in
-            [(Room::Shared(&|_| Ok(())), 12, 2 << 20), (Room::Unlimited, 90, 18 << 20)]
+            [(Budget::Shared(&|_| Ok(())), 12, 2 << 20), (Budget::Unlimited, 90, 18 << 20)]
         {
             let ((archive, route, expected), dir) = (backed_up(overwrites).await, scratch());
             let progress = &mut |_: &str, _, _| {};
@@ -99,7 +99,7 @@ fn a_drill_is_skipped_at_whichever_check_room_is_refused() {
             requests.borrow_mut().push(bytes);
             Ok(())
         };
-        let hash = crate::rehearse(&archive, &route, scratch().path(), Room::Shared(&grant)).await;
+        let hash = crate::replay_for_drill(&archive, &route, scratch().path(), Budget::Shared(&grant)).await;
         assert_eq!(hash.unwrap().revision, expected.revision);
         let requests = requests.take();
         // The full backup, the index, the increments and their entries.
@@ -110,7 +110,7 @@ fn a_drill_is_skipped_at_whichever_check_room_is_refused() {
             let count = Cell::new(0);
             let check =
                 |_| if count.replace(count.get() + 1) == refused { Err("full".to_owned()) } else { Ok(()) };
-            let result = crate::rehearse(&archive, &route, scratch().path(), Room::Shared(&check)).await;
+            let result = crate::replay_for_drill(&archive, &route, scratch().path(), Budget::Shared(&check)).await;
             assert!(matches!(&result, Err(Error::Skipped(why)) if why == "full"), "{refused}: {result:?}");
             assert_eq!(count.get(), refused + 1);
         }

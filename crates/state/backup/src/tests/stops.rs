@@ -63,7 +63,7 @@ fn a_successor_that_has_no_manifest_saves_the_last_writes() {
 }
 
 #[test]
-fn a_tail_is_no_second_cluster_and_is_pruned_only_once_the_leader_has_overtaken_it() {
+fn a_tail_causes_no_conflict_and_is_pruned_once_superseded() {
     simulate(async || {
         let bucket = Bucket::new();
         let archive = bucket.archive(keys(None));
@@ -106,7 +106,7 @@ fn a_tail_continues_a_later_manifest_of_its_own_log_and_never_that_of_a_copy() {
 }
 
 #[test]
-fn a_damaged_tail_is_named_and_never_left_out_in_silence() {
+fn a_damaged_tail_is_reported_and_never_silently_skipped() {
     simulate(async || {
         let bucket = Bucket::new();
         let archive = bucket.archive(keys(None));
@@ -126,7 +126,7 @@ fn a_damaged_tail_is_named_and_never_left_out_in_silence() {
 }
 
 #[test]
-fn a_stop_gives_up_a_silent_store_but_not_a_slow_one() {
+fn a_stop_waits_for_slow_stores_but_not_unresponsive_ones() {
     // The seconds of a listing and of any other request, and how many of a leader and a follower save their writes.
     for (listing, other, saved) in
         [(0, 0, 2), (4, 2, 2), (6, 1, 2), (17, 1, 2), (60, 1, 1), (3_600, 3_600, 0)]

@@ -1,17 +1,17 @@
-//! Keeps the cluster's record of its backups current: the leader writes only where and how the record says.
+//! Keeps the cluster's record of its backups current: the leader writes only to the recorded location, and with the recorded protection.
 
 use std::time::Duration;
 
 use apply::backups::{Change, Location, Policy, Record};
 
-use super::{Tenure, Writer};
+use super::{TermState, Writer};
 use crate::error::Error;
-use crate::location::{self, Finding};
+use crate::location::{self, LocationStatus};
 use crate::protection::{self, Protection};
 use crate::retention::Retention;
 use crate::source::Source;
 
-/// The longest wait for the flags of a connected member that is still starting. After that, it counts like one that is down.
+/// The longest wait for the flags of a connected member that is still starting. After this time, the member is treated as down.
 const STARTING: Duration = Duration::from_secs(30);
 
 /// Commits a change of the record, if this member still leads in `term`.
@@ -28,12 +28,12 @@ impl<S: Source> Writer<'_, S> {
     }
 
     async fn commit(&mut self, location: Location, policy: Policy) -> Result<(), Error> {
-        commit(self.source, Change::Writes(location, policy), self.tenure.term.unwrap_or_default()).await?;
-        self.tenure.is_recorded = true;
+        commit(self.source, Change::Writes(location, policy), self.term_state.term.unwrap_or_default()).await?;
+        self.term_state.is_recorded = true;
         Ok(())
     }
 
-    /// Makes sure that `--backup-url` is the recorded location. Where the cluster may begin, this leaves a marker and ends the session.
+    /// Makes sure that `--backup-url` is the recorded location. If it is a new location at which the cluster may begin, this writes a location marker, records it, and discards the session.
     pub(super) async fn locate(&mut self) -> Result<(), Error> {
         let Writer { source, archive, .. } = *self;
         let may_start_over = self.control.state.lock().may_start_over;
@@ -43,16 +43,16 @@ impl<S: Source> Writer<'_, S> {
         } else if let Some(refusal) = finding.refusal() {
             return Err(refusal);
         }
-        if finding == Finding::Recorded {
+        if finding == LocationStatus::Recorded {
             return Ok(());
         }
-        self.lose_sight();
+        self.withdraw_backups();
         self.confirm().await?;
-        let follows_loss = matches!(finding, Finding::Emptied | Finding::Away(_));
+        let follows_loss = matches!(finding, LocationStatus::Emptied | LocationStatus::Away(_));
         let location = Location { follows_loss, ..location::mark(archive, &place, source.random()).await? };
         // The session describes another directory, or backups that are gone. The cause of earlier failures may have gone with them.
-        let Tenure { term, rounds, .. } = std::mem::take(&mut self.tenure);
-        self.tenure = Tenure { term, rounds, ..Tenure::default() };
+        let TermState { term, rounds, .. } = std::mem::take(&mut self.term_state);
+        self.term_state = TermState { term, rounds, ..TermState::default() };
         self.saved = None;
         self.commit(location, self.record().policy).await?;
         if follows_loss {
@@ -63,7 +63,7 @@ impl<S: Source> Writer<'_, S> {
 
     /// Fails if the backups must be encrypted, and this member has no key.
     pub(super) fn require_key(&self) -> Result<(), Error> {
-        let found = self.tenure.session.as_ref().and_then(|session| session.found);
+        let found = self.term_state.session.as_ref().and_then(|session| session.found);
         protection::require_key(
             self.source,
             &self.archive.keys,
@@ -73,26 +73,26 @@ impl<S: Source> Writer<'_, S> {
 
     /// The retention that this leader applies. Other members may have started with another one since the last call.
     pub(super) fn retention(&self) -> Retention {
-        let found = self.tenure.session.as_ref().and_then(|session| session.retention);
+        let found = self.term_state.session.as_ref().and_then(|session| session.retention);
         self.plan.retention.unwrap_or_else(|| protection::inherited_retention(self.source, found))
     }
 
     /// Decides whether this leader may write, and records how it protects the backups.
     pub(super) async fn apply_protection(&mut self) -> Result<(), Error> {
-        self.tenure.may_write = false;
+        self.term_state.may_write = false;
         self.require_key()?;
         if self.awaits_flags() {
             return Ok(());
         }
         let retention = Some(self.retention());
-        let Some(session) = &mut self.tenure.session else { return Ok(()) };
+        let Some(session) = &mut self.term_state.session else { return Ok(()) };
         session.retention = retention;
         let policy = Policy::from(Protection { has_key_file: self.archive.keys.encrypts(), retention });
         let record = self.record();
         if let Some(location) = record.location.filter(|_| record.policy != policy) {
             self.commit(location, policy).await?;
         }
-        self.tenure.may_write = true;
+        self.term_state.may_write = true;
         Ok(())
     }
 
@@ -110,13 +110,12 @@ impl<S: Source> Writer<'_, S> {
         };
         let now = self.source.elapsed();
         self.source.peers().iter().any(is_starting)
-            && now < *self.tenure.awaits_flags_since.get_or_insert(now) + STARTING
+            && now < *self.term_state.awaits_flags_since.get_or_insert(now) + STARTING
     }
 
-    /// The entry that precedes a full backup, for members and replicas that have skipped the earlier ones. It is part of that
-    /// backup, so an idle cluster stays idle.
+    /// The record to commit again before a full backup, if it was not committed since the last one. Members and replicas that have skipped the earlier entries get it that way. The entry is part of the backup, so it does not make an idle cluster look changed.
     pub(super) fn record_to_repeat(&self) -> Option<Change> {
         let Record { location, policy, .. } = self.record();
-        Some(Change::Writes(location.filter(|_| !self.tenure.is_recorded)?, policy))
+        Some(Change::Writes(location.filter(|_| !self.term_state.is_recorded)?, policy))
     }
 }

@@ -1,5 +1,6 @@
-//! Saves the last state of a member that stops. Applied entries are committed, so this needs no quorum, and there is none when all
-//! members stop. The last leader closes its manifest. Every other member, and a leader that fails to, uploads a [`tail`].
+//! Saves the last state of a member that stops. Applied entries are committed, so saving them needs no quorum, which is absent when all members stop. The last leader *closes* its manifest: it publishes the remaining entries, and marks the manifest as its last. Every other member uploads a [`tail`], and so does a leader that cannot close its manifest.
+//!
+//! A cluster has *handed over* if a planned promotion of a replica has replaced it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,13 +12,12 @@ use super::Writer;
 use crate::archive::Archive;
 use crate::catalog::Catalog;
 use crate::error::Error;
-use crate::manifest::Name;
+use crate::manifest::ManifestName;
 use crate::planted::{Fault, is_planted};
 use crate::source::Source;
 use crate::{members, tail};
 
-/// A stopping member gives up a store that has not responded at all after so long. A connection may need as much, as when the first
-/// name server is down.
+/// How long a stopping member waits for the first response of the store. A connection may need that long, for example if the first name server is down.
 pub const SILENCE: Duration = Duration::from_secs(10);
 
 /// How long after losing its quorum a stopping member still closes its manifest.
@@ -29,15 +29,15 @@ const AFTER_HANDOVER: Duration = Duration::from_secs(3);
 /// What a stopping member has applied, and could not save.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsaved {
-    /// The first revision that the backups lack, if the member has seen them. They may have it, and lack later changes of users.
+    /// The first revision that the backups lack, if the member could read them. The backups may have that revision's keys, and lack only later changes of users.
     pub first: Option<i64>,
     /// The member's last revision.
     pub last: i64,
-    /// The cause.
+    /// Why the writes could not be saved.
     pub error: String,
 }
 
-/// The revisions.
+/// Prints the range of unsaved revisions.
 impl fmt::Display for Unsaved {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.first {
@@ -60,8 +60,7 @@ pub(super) async fn within<T>(
     }
 }
 
-/// Returns why a stop gives up: the store is silent, or the time is over. A listing says nothing until its last page, so this reads a
-/// small object. It need not exist.
+/// Completes with an error when the stop must give up: the store does not respond, or `limit` has passed. A listing returns only after its last page, so the store is probed by reading a small object, which need not exist.
 async fn give_up(source: &impl Source, archive: &Archive, limit: Duration) -> Error {
     let (end, silence) = (source.elapsed() + limit, SILENCE.min(limit));
     if within(source, silence, archive.objects.get(&members::name(source.id()))).await.is_none() {
@@ -77,10 +76,10 @@ async fn give_up(source: &impl Source, archive: &Archive, limit: Duration) -> Er
 impl<S: Source> Writer<'_, S> {
     pub(super) async fn stop(&mut self, limit: Duration) -> Option<Unsaved> {
         let Writer { source, archive, .. } = *self;
-        if source.is_outvoted() || source.has_handed_over() && !self.owes_tail() {
+        if source.differs_from_majority() || source.has_handed_over() && !self.owes_tail() {
             return None;
         }
-        // The machine is needed as a replica of the successor, so it does not wait long.
+        // After a handover, the machine is needed as a replica of the promoted cluster, so the wait is short.
         let limit = if source.has_handed_over() { limit.min(AFTER_HANDOVER) } else { limit };
         let applied = source.moments().newest(0);
         let error = tokio::select! {
@@ -99,7 +98,7 @@ impl<S: Source> Writer<'_, S> {
     /// Whether this member has written the last backups before a planned promotion. The promoted replica has no log from before it,
     /// so only this member can close the gap up to the handover.
     fn owes_tail(&self) -> bool {
-        let has_published = self.tenure.session.as_ref().is_some_and(|session| session.published.is_some());
+        let has_published = self.term_state.session.as_ref().is_some_and(|session| session.published.is_some());
         self.source.cluster().get().lineage.successor().is_some() && (has_published || self.ended.is_some())
     }
 
@@ -113,23 +112,23 @@ impl<S: Source> Writer<'_, S> {
         if self.has_saved(applied) && source.leading_term().is_none() {
             return Ok(());
         }
-        // The writes matter more than the record of a clean stop, so they keep a third of the time.
+        // The writes matter more than the record of a clean stop, so a third of the time is reserved for a tail.
         let closed = match source.has_handed_over() {
-            // A later manifest would make this timeline look like a rival of the promoted replica's.
+            // After a handover, another manifest would make this timeline compete with that of the promoted replica.
             true => Ok(()),
             false => self.close_manifest(applied, limit * 2 / 3).await,
         };
         if self.has_saved(applied) || is_planted(Fault::OnlyLeaderSaves) {
             return closed;
         }
-        // Its own manifest can be found without a listing, which may be what has failed.
-        let own = self.tenure.session.as_ref().and_then(|session| Name::parse(session.published.as_ref()?));
+        // This member's own manifest is tried first, since it needs no listing, and the listing may be what has failed.
+        let own = self.term_state.session.as_ref().and_then(|session| ManifestName::parse(session.published.as_ref()?));
         if let (Err(_), Some(own)) = (closed, own)
             && tail::save(source, archive, &[own], applied, &mut self.saved).await.is_ok()
         {
             return Ok(());
         }
-        let names = Catalog::with_markers(archive, BTreeMap::new()).await?.names;
+        let names = Catalog::list_manifests(archive, BTreeMap::new()).await?.names;
         tail::save(source, archive, &names, applied, &mut self.saved).await
     }
 
@@ -137,23 +136,23 @@ impl<S: Source> Writer<'_, S> {
     /// would look like that of a second cluster. Reading the folder may last for `limit`.
     async fn close_manifest(&mut self, applied: Moment, limit: Duration) -> Result<(), Error> {
         let Writer { source, archive, .. } = *self;
-        if let Some((tenure, at)) = self.ended.take()
-            && self.tenure.term.is_none()
+        if let Some((term_state, at)) = self.ended.take()
+            && self.term_state.term.is_none()
             && source.elapsed() <= at + LATE_MANIFEST
         {
-            self.tenure = tenure;
+            self.term_state = term_state;
         }
         let term = source.term();
-        let is_own = self.tenure.term == Some(term);
-        let session = self.tenure.session.as_mut().filter(|session| is_own && session.published.is_some());
+        let is_own = self.term_state.term == Some(term);
+        let session = self.term_state.session.as_mut().filter(|session| is_own && session.published.is_some());
         let Some(session) = session else { return Ok(()) };
-        // A member that was paused or cut off has not heard of the election.
-        let catalog = within(source, limit, Catalog::of_manifests(archive, &mut self.tenure.cache)).await;
+        // Read the folder, since a member that was paused or partitioned may not know of a newer leader.
+        let catalog = within(source, limit, Catalog::of_manifests(archive, &mut self.term_state.cache)).await;
         let catalog = catalog.ok_or_else(|| Error::local("listing the backups takes too long"))??;
         if session.is_saved_by_successor(source, archive, &catalog, (applied.index, term)).await? {
             return Ok(());
         }
-        session.meet_others(source, &catalog).await?;
+        session.check_other_writers(source, &catalog).await?;
         (session.is_closed, session.omitted) = (true, 0);
         self.write_increments().await
     }

@@ -3,30 +3,30 @@
 use super::Index;
 use super::keys::{Keys, Sorted as _, common_length, separator};
 use super::leaf_keys::{LeafKeys, weight};
-use super::node::{BYTES, Child, FAN_OUT, Inner, LEAF, Leaf};
+use super::node::{MAX_NODE_BYTES, Child, FAN_OUT, Inner, MAX_LEAF_KEYS, Leaf};
 use crate::history::KeyHistory;
 
-/// Initial size of the nodes. They are not full, so that the first writes do not split every leaf.
-const FULL_LEAF: usize = LEAF * 7 / 8;
-const FULL_INNER: usize = FAN_OUT * 7 / 8;
+/// How many keys a new leaf gets, and how many children a new inner node gets. Nodes start less than full, so that the first writes do not split every leaf.
+const INITIAL_LEAF_KEYS: usize = MAX_LEAF_KEYS * 7 / 8;
+const INITIAL_CHILDREN: usize = FAN_OUT * 7 / 8;
 
 /// Builds an index from keys in ascending order.
 pub(crate) struct Builder {
-    /// The leaf that is being filled.
+    /// The keys of the leaf that is being filled; `histories` has their versions.
     keys: Keys,
     histories: Vec<KeyHistory>,
-    /// Finished leaves, each with the separator to its left, which is empty for the first.
+    /// The finished leaves, each with the separator to its left, which is empty for the first leaf. `separator_key` is the separator to the left of the leaf that is being filled.
     leaves: Vec<(Vec<u8>, Child)>,
-    border: Vec<u8>,
+    separator_key: Vec<u8>,
 }
 
 impl Builder {
     pub(crate) fn new() -> Builder {
         Builder {
             keys: Keys::new(),
-            histories: Vec::with_capacity(FULL_LEAF),
+            histories: Vec::with_capacity(INITIAL_LEAF_KEYS),
             leaves: Vec::new(),
-            border: Vec::new(),
+            separator_key: Vec::new(),
         }
     }
 
@@ -37,10 +37,10 @@ impl Builder {
             assert!(last < key, "keys come in order");
             let bytes = self.keys.byte_len() + key.len();
             let packed = || weight(self.keys.len() + 1, common_length(self.keys.get(0), key), bytes);
-            if self.keys.len() == FULL_LEAF || bytes > BYTES / 2 && packed() > BYTES / 2 {
-                let border = separator(last, key).to_vec();
+            if self.keys.len() == INITIAL_LEAF_KEYS || bytes > MAX_NODE_BYTES / 2 && packed() > MAX_NODE_BYTES / 2 {
+                let separator_key = separator(last, key).to_vec();
                 self.close();
-                self.border = border;
+                self.separator_key = separator_key;
             }
         }
         self.keys.push(key);
@@ -53,21 +53,21 @@ impl Builder {
         }
         let mut level = self.leaves;
         while level.len() > 1 {
-            let mut above = Vec::with_capacity(level.len() / FULL_INNER + 1);
+            let mut above = Vec::with_capacity(level.len() / INITIAL_CHILDREN + 1);
             let mut nodes = level.into_iter().peekable();
-            while let Some((border, first)) = nodes.next() {
+            while let Some((separator_key, first)) = nodes.next() {
                 let mut separators = Keys::new();
-                let mut children = Vec::with_capacity(FULL_INNER);
+                let mut children = Vec::with_capacity(INITIAL_CHILDREN);
                 children.push(first);
-                while children.len() < FULL_INNER && (separators.byte_len() < BYTES / 2 || children.len() < 2)
+                while children.len() < INITIAL_CHILDREN && (separators.byte_len() < MAX_NODE_BYTES / 2 || children.len() < 2)
                 {
-                    let Some((border, child)) = nodes.next() else { break };
-                    separators.push(&border);
+                    let Some((separator_key, child)) = nodes.next() else { break };
+                    separators.push(&separator_key);
                     children.push(child);
                 }
                 separators.shrink();
                 children.shrink_to_fit();
-                above.push((border, Child::inner(Inner { separators, children })));
+                above.push((separator_key, Child::inner(Inner { separators, children })));
             }
             level = above;
         }
@@ -77,9 +77,9 @@ impl Builder {
 
     fn close(&mut self) {
         let keys = LeafKeys::new(std::mem::replace(&mut self.keys, Keys::new()));
-        let room = Vec::with_capacity(FULL_LEAF);
-        let mut histories = std::mem::replace(&mut self.histories, room);
+        let buffer = Vec::with_capacity(INITIAL_LEAF_KEYS);
+        let mut histories = std::mem::replace(&mut self.histories, buffer);
         histories.shrink_to_fit();
-        self.leaves.push((std::mem::take(&mut self.border), Child::leaf(Leaf { keys, histories })));
+        self.leaves.push((std::mem::take(&mut self.separator_key), Child::leaf(Leaf { keys, histories })));
     }
 }

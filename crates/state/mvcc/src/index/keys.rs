@@ -65,8 +65,8 @@ impl Keys {
         self.bytes.resize(old_len + key.len(), 0);
         self.bytes.copy_within(begin..old_len, begin + key.len());
         self.bytes[begin..begin + key.len()].copy_from_slice(key);
-        let len = narrow(key.len());
-        narrow(self.bytes.len());
+        let len = to_u32(key.len());
+        to_u32(self.bytes.len());
         self.offsets.insert(at, begin as u32);
         self.offsets[at + 1..].iter_mut().for_each(|offset| *offset += len);
     }
@@ -79,7 +79,7 @@ impl Keys {
     pub(super) fn push_joined(&mut self, begin: &[u8], end: &[u8]) {
         self.bytes.extend_from_slice(begin);
         self.bytes.extend_from_slice(end);
-        self.offsets.push(narrow(self.bytes.len()));
+        self.offsets.push(to_u32(self.bytes.len()));
     }
 
     pub(super) fn remove(&mut self, at: usize) {
@@ -95,7 +95,7 @@ impl Keys {
         let bytes = self.bytes.split_off(begin as usize);
         let offsets = self.offsets[at..].iter().map(|offset| offset - begin).collect();
         self.offsets.truncate(at + 1);
-        // Keys that arrive in order never fill this node again.
+        // Keys that are inserted in ascending order never go to this left half again, so its spare capacity is freed.
         self.bytes.shrink_to_fit();
         Keys { bytes, offsets }
     }
@@ -103,14 +103,14 @@ impl Keys {
     /// The position that splits the keys into two halves of similar length in bytes, with at least one key
     /// each.
     pub(super) fn middle(&self) -> usize {
-        let half = narrow(self.byte_len() / 2);
+        let half = to_u32(self.byte_len() / 2);
         self.offsets.partition_point(|&offset| offset < half).clamp(1, self.len() - 1)
     }
 
     /// Adds keys that are all greater than the present ones.
     pub(super) fn append(&mut self, other: &Keys) {
-        let base = narrow(self.bytes.len());
-        narrow(self.bytes.len() + other.bytes.len());
+        let base = to_u32(self.bytes.len());
+        to_u32(self.bytes.len() + other.bytes.len());
         self.bytes.extend_from_slice(&other.bytes);
         self.offsets.extend(other.offsets[1..].iter().map(|offset| base + offset));
     }
@@ -140,7 +140,7 @@ impl Sorted for Keys {
     }
 }
 
-/// The order of two keys. Short keys of one node differ within a few bytes, which is too soon for a call of `memcmp` to pay off.
+/// Compares two keys bytewise. Short keys of one node differ within a few bytes, so comparing them inline is faster than calling `memcmp`.
 #[inline]
 fn compare(mut left: &[u8], mut right: &[u8]) -> Ordering {
     if left.len() > 128 {
@@ -155,16 +155,15 @@ fn compare(mut left: &[u8], mut right: &[u8]) -> Ordering {
     left.iter().zip(right).find(|(a, b)| a != b).map_or(left.len().cmp(&right.len()), |(a, b)| a.cmp(b))
 }
 
-/// Makes room for `more` elements. Vectors grow by a quarter: every node has some, and doubling would leave a
-/// third of their memory unused.
+/// Reserves space for `more` elements. The vector grows by a quarter and does not double: every node has several vectors, and doubling would leave a third of their memory unused.
 pub(super) fn make_room<T>(vec: &mut Vec<T>, more: usize) {
     if vec.capacity() - vec.len() < more {
         vec.reserve_exact(more.max(vec.len() / 4));
     }
 }
 
-/// Converts a length. A node splits long before its keys have 4 GiB.
-fn narrow(len: usize) -> u32 {
+/// Converts a length to an offset of 32 bits, and panics if it does not fit. A node splits long before its keys reach 4 GiB.
+fn to_u32(len: usize) -> u32 {
     u32::try_from(len).expect("the keys of a node are shorter than 4 GiB")
 }
 
@@ -175,7 +174,7 @@ pub(super) fn separator<'a>(left: &[u8], right: &'a [u8]) -> &'a [u8] {
     &right[..common_length(left, right) + 1]
 }
 
-/// The length of the prefix that two keys or values share. Whole blocks compare much faster than their bytes.
+/// The length of the common prefix of two byte strings. It compares blocks of 16 bytes first, which is much faster than comparing single bytes.
 pub(crate) fn common_length(one: &[u8], other: &[u8]) -> usize {
     const BLOCK: usize = 16;
     let blocks = one.as_chunks::<BLOCK>().0.iter().zip(other.as_chunks::<BLOCK>().0);

@@ -4,50 +4,49 @@
 //! takes little memory, and a search compares it once.
 
 use super::keys::{Keys, Sorted, common_length};
-use super::node::BYTES;
+use super::node::MAX_NODE_BYTES;
 
 #[derive(Clone, Debug)]
 pub(super) struct LeafKeys {
     prefix: Box<[u8]>,
     /// Each key without the prefix.
-    rests: Keys,
+    suffixes: Keys,
 }
 
-/// With fewer short keys the prefix is not extended, because the next key would probably not share it.
-const WORTH: usize = 8;
+/// The fewest keys from which a common prefix is extracted, unless the keys are long. The prefix of fewer keys would probably not be shared by the next key.
+const MIN_KEYS_FOR_PREFIX: usize = 8;
 
-/// What so many keys with a `shared` prefix and `total` bytes count towards [`BYTES`]. The prefix counts once, and a little for each
-/// key, because a new key without it makes all of them whole until the leaf has split.
+/// The size that counts towards the split limit [`MAX_NODE_BYTES`], for a leaf of `keys` keys that have `total` bytes in all and a common prefix of `shared` bytes. The prefix counts once, plus 1/32 of it per key. That surcharge bounds the leaf's growth when a new key lacks the prefix, which expands all keys until the leaf splits.
 pub(super) fn weight(keys: usize, shared: usize, total: usize) -> usize {
     total - keys * shared + shared + keys * shared / 32
 }
 
 impl LeafKeys {
     pub(super) fn new(keys: Keys) -> LeafKeys {
-        let mut keys = LeafKeys { prefix: Box::default(), rests: keys };
+        let mut keys = LeafKeys { prefix: Box::default(), suffixes: keys };
         keys.pack();
-        keys.rests.shrink();
+        keys.suffixes.shrink();
         keys
     }
 
     /// The total length of all keys, prefixes included.
     pub(super) fn byte_len(&self) -> usize {
-        self.len() * self.prefix.len() + self.rests.byte_len()
+        self.len() * self.prefix.len() + self.suffixes.byte_len()
     }
 
     pub(super) fn weight(&self) -> usize {
         weight(self.len(), self.prefix.len(), self.byte_len())
     }
 
-    /// The key at a position, assembled in `room` if there is a prefix.
-    pub(super) fn get<'a>(&'a self, at: usize, room: &'a mut Vec<u8>) -> &'a [u8] {
+    /// The key at a position, assembled in `buffer` if there is a prefix.
+    pub(super) fn get<'a>(&'a self, at: usize, buffer: &'a mut Vec<u8>) -> &'a [u8] {
         if self.prefix.is_empty() {
-            return self.rests.get(at);
+            return self.suffixes.get(at);
         }
-        room.clear();
-        room.extend_from_slice(&self.prefix);
-        room.extend_from_slice(self.rests.get(at));
-        room
+        buffer.clear();
+        buffer.extend_from_slice(&self.prefix);
+        buffer.extend_from_slice(self.suffixes.get(at));
+        buffer
     }
 
     #[cfg(test)]
@@ -58,22 +57,22 @@ impl LeafKeys {
     pub(super) fn insert(&mut self, at: usize, key: &[u8]) {
         if !key.starts_with(&self.prefix) {
             let shared = common_length(&self.prefix, key);
-            let mut rests = Keys::new();
-            (0..self.len()).for_each(|at| rests.push_joined(&self.prefix[shared..], self.rests.get(at)));
-            (self.prefix, self.rests) = (self.prefix[..shared].into(), rests);
+            let mut suffixes = Keys::new();
+            (0..self.len()).for_each(|at| suffixes.push_joined(&self.prefix[shared..], self.suffixes.get(at)));
+            (self.prefix, self.suffixes) = (self.prefix[..shared].into(), suffixes);
         }
-        self.rests.insert(at, &key[self.prefix.len()..]);
+        self.suffixes.insert(at, &key[self.prefix.len()..]);
     }
 
     /// The position that splits the keys into two halves of similar length in bytes, with at least one key
     /// each.
     pub(super) fn middle(&self) -> usize {
-        self.rests.middle()
+        self.suffixes.middle()
     }
 
     /// Keeps the first `at` keys and returns the others.
     pub(super) fn split_off(&mut self, at: usize) -> LeafKeys {
-        let mut right = LeafKeys { prefix: self.prefix.clone(), rests: self.rests.split_off(at) };
+        let mut right = LeafKeys { prefix: self.prefix.clone(), suffixes: self.suffixes.split_off(at) };
         self.pack();
         right.pack();
         right
@@ -81,34 +80,34 @@ impl LeafKeys {
 
     /// Appends the complete keys at these positions to `keys`.
     pub(super) fn copy_to(&self, keys: &mut Keys, which: impl Iterator<Item = usize>) {
-        which.for_each(|at| keys.push_joined(&self.prefix, self.rests.get(at)));
+        which.for_each(|at| keys.push_joined(&self.prefix, self.suffixes.get(at)));
     }
 
     /// Extends the prefix as far as all keys share it.
     fn pack(&mut self) {
-        if self.len() < WORTH && self.rests.byte_len() < BYTES / 8 {
+        if self.len() < MIN_KEYS_FOR_PREFIX && self.suffixes.byte_len() < MAX_NODE_BYTES / 8 {
             return;
         }
-        let (first, last) = (self.rests.get(0), self.rests.get(self.len() - 1));
+        let (first, last) = (self.suffixes.get(0), self.suffixes.get(self.len() - 1));
         let more = common_length(first, last);
         if more == 0 {
             return;
         }
         let prefix = [&self.prefix[..], &first[..more]].concat();
-        let mut rests = Keys::with_capacity(self.len(), self.rests.byte_len() - more * self.len());
-        (0..self.len()).for_each(|at| rests.push(&self.rests.get(at)[more..]));
-        (self.prefix, self.rests) = (prefix.into(), rests);
+        let mut suffixes = Keys::with_capacity(self.len(), self.suffixes.byte_len() - more * self.len());
+        (0..self.len()).for_each(|at| suffixes.push(&self.suffixes.get(at)[more..]));
+        (self.prefix, self.suffixes) = (prefix.into(), suffixes);
     }
 }
 
 impl Sorted for LeafKeys {
     fn len(&self) -> usize {
-        self.rests.len()
+        self.suffixes.len()
     }
 
     fn search(&self, key: &[u8]) -> Result<usize, usize> {
         match key.strip_prefix(&*self.prefix) {
-            Some(rest) => self.rests.search(rest),
+            Some(rest) => self.suffixes.search(rest),
             // A key without the prefix is less or greater than all of them.
             None => Err(if key < &*self.prefix { 0 } else { self.len() }),
         }

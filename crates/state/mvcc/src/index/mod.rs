@@ -1,6 +1,6 @@
 //! The ordered map from keys to their histories: a counted, copy-on-write B-tree.
 //!
-//! It has four properties, of which no map of the standard library has more than one:
+//! The tree has four properties that no map of the standard library combines:
 //!
 //! - *Snapshots are free.* [`Index`] is a pointer to the root, and a clone shares all nodes. A write copies
 //!   the nodes on its path that a snapshot still shares, and changes the others in place.
@@ -36,7 +36,7 @@ pub(crate) use self::build::Builder;
 pub(crate) use self::keys::common_length;
 use self::keys::{Keys, Sorted};
 use self::node::{Child, Inner, Node};
-use crate::history::{KeyHistory, Left, Version};
+use crate::history::{KeyHistory, VersionsLeft, Version};
 use crate::sizes::Sizes;
 
 /// Every key with at least one version that was not compacted.
@@ -53,7 +53,7 @@ pub(crate) enum Direction {
 }
 
 impl Direction {
-    /// Puts ascending items into this order.
+    /// Returns `items`, which must ascend, in this direction.
     pub(crate) fn order<T>(self, mut items: impl DoubleEndedIterator<Item = T>) -> impl Iterator<Item = T> {
         std::iter::from_fn(
             move || if self == Direction::Ascending { items.next() } else { items.next_back() },
@@ -102,8 +102,7 @@ impl Index {
         }
     }
 
-    /// The number of keys in a range that existed at a revision; `None` if this takes visiting more than
-    /// `budget` nodes: those at both ends of the range, and those in it that changed since.
+    /// The number of keys in a range that existed at revision `at`. The count visits the nodes at both ends of the range, and the nodes inside it that changed after `at`. Returns `None` if these are more than `budget`.
     pub(crate) fn count(&self, range: &KeyRange, at: i64, mut budget: usize) -> Option<u64> {
         match range {
             KeyRange::Empty => Some(0),
@@ -136,8 +135,7 @@ impl Index {
         self.walk_unless(range, Direction::Ascending, &|child| child.newest <= since, visit);
     }
 
-    /// As [`walk`](Self::walk), but skips nodes whose keys were all deleted up to the revision `at`. So the first key of a
-    /// queue is found at once, however many have gone through it.
+    /// As [`walk`](Self::walk), but skips nodes whose keys were all deleted up to the revision `at`. So the first key of a queue is found at once, however many deleted keys precede it.
     pub(crate) fn walk_existing(
         &self,
         range: &KeyRange,
@@ -203,8 +201,8 @@ impl Index {
         }
     }
 
-    /// Visits the histories in the leaf of key `from` and removes those of which nothing is left.
-    pub(crate) fn sweep_leaf(&mut self, from: &[u8], mut visit: impl FnMut(&mut KeyHistory) -> Left) {
+    /// Visits the histories in the leaf of key `from`, and removes the keys for which `visit` returns [`VersionsLeft::Nothing`].
+    pub(crate) fn sweep_leaf(&mut self, from: &[u8], mut visit: impl FnMut(&mut KeyHistory) -> VersionsLeft) {
         sweep(&mut self.root, from, &mut visit);
         self.drop_empty_levels();
     }
@@ -234,10 +232,10 @@ fn walk(
     }
     match &*child.node {
         Node::Leaf(leaf) => {
-            let mut room = Vec::new();
+            let mut buffer = Vec::new();
             for at in direction.order(span(&leaf.keys, start, end, Sorted::lower_bound)) {
                 work::count(1);
-                visit(leaf.keys.get(at, &mut room), &leaf.histories[at])?;
+                visit(leaf.keys.get(at, &mut buffer), &leaf.histories[at])?;
             }
         }
         Node::Inner(inner) => {
@@ -301,7 +299,7 @@ fn sizes(child: &Child, start: Option<&[u8]>, end: Bound<&[u8]>) -> Sizes {
     }
 }
 
-/// The children that a range covers, each with the bounds that lie in it.
+/// The children that a range overlaps. The first child comes with the range's start and the last with its end; all other bounds are open.
 fn covered<'a>(
     inner: &'a Inner,
     start: Option<&'a [u8]>,
@@ -316,9 +314,7 @@ fn covered<'a>(
     })
 }
 
-/// The part of a node that a range covers: in a leaf the keys from the first one not less than `start`; in an
-/// inner node the separators between the first child and the last, where a separator equal to `start` is left
-/// of the first child.
+/// The positions in a node that a range covers. In a leaf these are the keys in the range, and `first` is `lower_bound`. In an inner node they are the separators between the first and the last overlapped child, and `first` is `upper_bound`, because a key that equals a separator belongs to the child on its right.
 fn span<K: Sorted>(
     keys: &K,
     start: Option<&[u8]>,
@@ -334,7 +330,8 @@ fn span<K: Sorted>(
     from..to.max(from)
 }
 
-fn sweep(child: &mut Child, from: &[u8], visit: &mut impl FnMut(&mut KeyHistory) -> Left) {
+/// Applies `visit` to the leaf of key `from`, and rebalances the nodes on the path to it.
+fn sweep(child: &mut Child, from: &[u8], visit: &mut impl FnMut(&mut KeyHistory) -> VersionsLeft) {
     match Arc::make_mut(&mut child.node) {
         Node::Leaf(leaf) => leaf.retain(visit),
         Node::Inner(inner) => {

@@ -4,18 +4,15 @@ use std::sync::Arc;
 
 use super::keys::{Keys, Sorted as _, make_room, separator};
 use super::leaf_keys::LeafKeys;
-use crate::history::{KeyHistory, Left, Version};
+use crate::history::{KeyHistory, VersionsLeft, Version};
 use crate::sizes::Sizes;
 
-/// Maximum number of keys in a leaf and of children of an inner node. With a million random keys, puts take a
-/// fifth longer with 32 than with 64, and hardly less with 128, while the copy of a shared node grows with
-/// its size.
-pub(super) const LEAF: usize = 64;
+/// The most keys in a leaf; [`FAN_OUT`] is the most children of an inner node. With a million random keys, puts are a fifth slower with 32 than with 64, and hardly faster with 128, while copying a shared node costs more the larger it is.
+pub(super) const MAX_LEAF_KEYS: usize = 64;
 pub(super) const FAN_OUT: usize = 64;
 
-/// A node with more bytes of keys splits even if it has few keys, because an insertion moves half of them.
-/// Nodes can be larger only if single keys are.
-pub(super) const BYTES: usize = 16 << 10;
+/// A node whose keys exceed this many bytes splits even if it has few keys, because an insertion moves half of the bytes on average. A node stays larger only if single keys are that long.
+pub(super) const MAX_NODE_BYTES: usize = 16 << 10;
 
 #[derive(Clone)]
 pub(super) enum Node {
@@ -42,9 +39,9 @@ pub(super) struct Inner {
 #[derive(Clone)]
 pub(super) struct Child {
     pub(super) node: Arc<Node>,
-    /// The sum of all keys in it.
+    /// The sums over all keys in the subtree.
     pub(super) sizes: Sizes,
-    /// The last main revision at which a key in it changed, or a later one.
+    /// An upper bound for the last main revision at which a key in the subtree changed.
     pub(super) newest: i64,
 }
 
@@ -73,7 +70,7 @@ impl Child {
         Child { sizes: node.sizes(), node: Arc::new(node), newest }
     }
 
-    /// Adds a version to a key below. Nodes that a snapshot shares are copied, others changed in place.
+    /// Adds a version to a key in this subtree. Nodes that a snapshot shares are copied, others changed in place.
     pub(super) fn push(&mut self, key: &[u8], version: Version) -> Pushed {
         planted::work::count(1);
         self.newest = self.newest.max(version.main);
@@ -90,10 +87,10 @@ impl Child {
     }
 }
 
-/// What a new version has changed besides.
+/// The effects of adding a version that the ancestors of the leaf must apply.
 #[derive(Default)]
 pub(super) struct Pushed {
-    /// What the version before counted for as the latest one: it is an old one now.
+    /// The sizes to subtract from the sums, because the key's previous version is no longer its latest.
     replaced: Sizes,
     /// The split that the insertion caused.
     pub(super) split: Option<Split>,
@@ -114,14 +111,14 @@ impl Leaf {
         make_room(&mut self.histories, 1);
         self.histories.insert(at, KeyHistory::new(version));
         let len = self.keys.len();
-        let is_heavy = self.keys.weight() > BYTES && len > 1;
-        if len <= LEAF && !is_heavy {
+        let is_heavy = self.keys.weight() > MAX_NODE_BYTES && len > 1;
+        if len <= MAX_LEAF_KEYS && !is_heavy {
             return Pushed::default();
         }
         let middle = match at {
             // Keys inserted in ascending order leave full nodes behind instead of half empty ones.
             _ if at + 1 == len => at,
-            // The other keys may share a long prefix.
+            // The new first key gets a leaf of its own, since the other keys may share a long prefix that it lacks.
             0 if is_heavy => 1,
             _ => self.keys.middle(),
         };
@@ -133,11 +130,11 @@ impl Leaf {
         Pushed { split: Some(split), ..Pushed::default() }
     }
 
-    /// Visits the histories and removes those of which nothing is left.
-    pub(super) fn retain(&mut self, visit: &mut impl FnMut(&mut KeyHistory) -> Left) {
+    /// Visits the histories, and removes the keys for which `visit` returns [`VersionsLeft::Nothing`].
+    pub(super) fn retain(&mut self, visit: &mut impl FnMut(&mut KeyHistory) -> VersionsLeft) {
         let mut gone = Vec::new();
         for (at, history) in self.histories.iter_mut().enumerate() {
-            if visit(history) == Left::Nothing {
+            if visit(history) == VersionsLeft::Nothing {
                 gone.push(at);
             }
         }
@@ -162,14 +159,14 @@ impl Inner {
         make_room(&mut self.children, 1);
         self.children.insert(at + 1, split.right);
         let len = self.children.len();
-        if len <= FAN_OUT && (self.separators.byte_len() <= BYTES || len < 4) {
+        if len <= FAN_OUT && (self.separators.byte_len() <= MAX_NODE_BYTES || len < 4) {
             return Pushed { replaced, split: None };
         }
         let middle = if at + 2 == len { len - 2 } else { self.separators.middle().max(2) };
         Pushed { replaced, split: Some(self.split(middle)) }
     }
 
-    /// Keeps the first `middle` children. The separator behind them moves to the parent.
+    /// Keeps the first `middle` children. The separator after them moves to the parent.
     fn split(&mut self, middle: usize) -> Split {
         let separators = self.separators.split_off(middle);
         let separator = self.separators.get(middle - 1).into();
@@ -209,7 +206,7 @@ impl Inner {
 }
 
 impl Node {
-    /// The sum of all keys in it.
+    /// Computes the sums over all keys below this node.
     pub(super) fn sizes(&self) -> Sizes {
         match self {
             Node::Leaf(leaf) => leaf.histories.iter().map(KeyHistory::sizes).sum(),
@@ -224,21 +221,21 @@ impl Node {
         }
     }
 
-    fn fits_with(&self, right: &Node, border: &[u8]) -> bool {
+    fn fits_with(&self, right: &Node, separator_key: &[u8]) -> bool {
         match (self, right) {
             (Node::Leaf(a), Node::Leaf(b)) => {
-                a.histories.len() + b.histories.len() <= LEAF * 3 / 4
-                    && a.keys.byte_len() + b.keys.byte_len() <= BYTES * 3 / 4
+                a.histories.len() + b.histories.len() <= MAX_LEAF_KEYS * 3 / 4
+                    && a.keys.byte_len() + b.keys.byte_len() <= MAX_NODE_BYTES * 3 / 4
             }
             (Node::Inner(a), Node::Inner(b)) => {
                 a.children.len() + b.children.len() <= FAN_OUT * 3 / 4
-                    && a.separators.byte_len() + border.len() + b.separators.byte_len() <= BYTES * 3 / 4
+                    && a.separators.byte_len() + separator_key.len() + b.separators.byte_len() <= MAX_NODE_BYTES * 3 / 4
             }
             _ => unreachable!("all leaves are equally deep"),
         }
     }
 
-    fn merge(&mut self, right: &Node, border: &[u8]) {
+    fn merge(&mut self, right: &Node, separator_key: &[u8]) {
         match (self, right) {
             (Node::Leaf(a), Node::Leaf(b)) => {
                 let mut keys = Keys::new();
@@ -248,7 +245,7 @@ impl Node {
                 a.histories.extend_from_slice(&b.histories);
             }
             (Node::Inner(a), Node::Inner(b)) => {
-                a.separators.push(border);
+                a.separators.push(separator_key);
                 a.separators.append(&b.separators);
                 a.children.extend_from_slice(&b.children);
             }

@@ -12,7 +12,7 @@ use testkit::Random;
 
 use super::build::Builder;
 use super::keys::Sorted as _;
-use super::node::{BYTES, FAN_OUT, LEAF, Node};
+use super::node::{MAX_NODE_BYTES, FAN_OUT, MAX_LEAF_KEYS, Node};
 use super::{Child, Direction, Index};
 use crate::history::{KeyHistory, Version};
 use crate::query::RangeQuery;
@@ -40,8 +40,8 @@ fn check(child: &Child, low: &[u8], high: Option<&[u8]>, is_root: bool) -> usize
     match &*child.node {
         Node::Leaf(leaf) => {
             assert_eq!(leaf.keys.len(), leaf.histories.len());
-            assert!(leaf.keys.len() <= LEAF && (is_root || leaf.keys.len() > 0));
-            assert!(leaf.keys.weight() <= BYTES * 3 / 2, "with keys of at most half of it");
+            assert!(leaf.keys.len() <= MAX_LEAF_KEYS && (is_root || leaf.keys.len() > 0));
+            assert!(leaf.keys.weight() <= MAX_NODE_BYTES * 3 / 2, "with keys of at most half of it");
             assert!(leaf.keys.iter().is_sorted_by(|a, b| a < b) && leaf.keys.iter().all(|key| within(&key)));
             assert_eq!(child.sizes, child.node.sizes());
             assert!(leaf.histories.iter().all(|h| h.latest().main <= child.newest));
@@ -236,7 +236,7 @@ fn keys_in_ascending_order() {
 fn long_keys_split_nodes_by_their_bytes() {
     run(8, 3_000, |rng| {
         let letter = b'a' + rng.below(20) as u8;
-        vec![letter; 1 + rng.below(BYTES as u64 / 2) as usize]
+        vec![letter; 1 + rng.below(MAX_NODE_BYTES as u64 / 2) as usize]
     });
 }
 
@@ -260,7 +260,7 @@ fn keys_with_a_long_common_prefix_share_their_leaves() {
 }
 
 #[test]
-fn everything_can_be_removed_again() {
+fn compaction_can_empty_the_index() {
     let mut index = Index::new();
     for main in 1..=10_000i64 {
         index.push(format!("{:05}", main * 7919 % 10_007).as_bytes(), put(main, 1, 1));
@@ -283,7 +283,7 @@ fn everything_can_be_removed_again() {
 }
 
 #[test]
-fn nothing_is_copied_without_a_snapshot_and_only_the_path_with_one() {
+fn a_write_copies_only_its_path_and_only_under_a_snapshot() {
     let mut index = Index::new();
     for main in 1..=100_000i64 {
         index.push(&(main * 7919 % 100_003).to_be_bytes(), put(main, 1, 1));

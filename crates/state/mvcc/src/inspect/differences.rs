@@ -1,8 +1,6 @@
 //! The keys that differ between two revisions.
 //!
-//! The index alone tells which these are, and its nodes in which nothing has changed since are passed over. Records are read
-//! only of keys that differ. Each call answers for a part of the range and keeps nothing for the next one: what was visible at
-//! a revision stays so until a compaction passes it, which the next call notices.
+//! The index alone determines which keys differ, and the walk skips nodes that have not changed since the earlier revision. Only the records of differing keys are read. Each call returns one page and keeps no state: what was visible at a revision stays visible until a compaction passes it, and then the next call fails.
 
 use std::ops::ControlFlow;
 
@@ -13,52 +11,52 @@ use crate::chunks::Chunks;
 use crate::error::ReadError;
 use crate::fetch::Fetch;
 use crate::history::Version;
-use crate::hot::HotRecords;
+use crate::record_cache::RecordCache;
 use crate::record::{Header, Record};
 use crate::select::Stored;
 use crate::store::Store;
 
-/// A question for what differs.
+/// A query for the keys that differ between two revisions.
 #[derive(Clone, Debug)]
 pub struct DifferencesQuery {
-    /// The keys in question.
+    /// The keys to compare.
     pub range: KeyRange,
-    /// The revision of [`Difference::before`]. It may be the later one.
+    /// The revision of [`Difference::before`]. It may be greater than `to`.
     pub from: i64,
     /// The revision of [`Difference::after`].
     pub to: i64,
     /// Leaves out the values.
     pub keys_only: bool,
-    /// About how many bytes of records an answer has.
+    /// The approximate limit for the records of one page, in bytes.
     pub bytes: usize,
 }
 
-/// A key that differs. It did not exist where there is no record.
+/// A key that differs. A missing record means that the key did not exist at that revision.
 #[derive(Clone, Debug)]
 pub struct Difference {
-    /// Its record at the first revision.
+    /// The key's record at [`DifferencesQuery::from`].
     pub before: Option<Record>,
-    /// Its record at the second revision.
+    /// The key's record at [`DifferencesQuery::to`].
     pub after: Option<Record>,
 }
 
-/// A part of the answer to a [`DifferencesQuery`].
+/// One page of the result of a [`DifferencesQuery`].
 #[derive(Clone, Debug)]
 pub struct Differences {
     /// The keys that differ, in their order.
     pub found: Vec<Difference>,
-    /// Where the next part begins; none after the last.
+    /// The key at which the next page begins; `None` on the last page.
     pub next: Option<Bytes>,
 }
 
-/// The most keys that one call looks at, however few of them differ.
+/// The most keys that one call examines, however few of them differ.
 const KEYS_PER_CALL: usize = 100_000;
 
-/// What a key without its value counts at least.
+/// The overhead that each differing key adds to the size of a page, in bytes.
 const MIN_BYTES: usize = 64;
 
 impl Store {
-    /// Finds the first keys that differ.
+    /// Returns the first page of differing keys in the query's range.
     ///
     /// # Errors
     /// [`ReadError::Future`] and [`ReadError::Compacted`] if one of the revisions cannot be read; [`ReadError::Storage`] when the
@@ -74,7 +72,7 @@ impl Store {
             }
             (state.index.clone(), self.shared.backend.view()?)
         };
-        let (mut found, mut next) = (VersionPair::default(), None);
+        let (mut found, mut next) = (DifferingVersions::default(), None);
         let mut visited = 0;
         index.walk_changed(&query.range, query.from.min(query.to), |key, history| {
             visited += 1;
@@ -88,15 +86,15 @@ impl Store {
             }
             ControlFlow::Continue(())
         });
-        // The snapshot would make writes copy nodes while records are read.
+        // The snapshot is dropped before the records are read, because writes must copy nodes while it exists.
         drop(index);
-        Ok(Differences { found: found.read(&Fetch::new(view, None, &HotRecords::default()))?, next })
+        Ok(Differences { found: found.read(&Fetch::new(view, None, &RecordCache::default()))?, next })
     }
 }
 
-/// The versions before and after, of which records may still have to be read.
+/// Collects the old and the new version of each differing key. The records that are needed from the backend are read together at the end.
 #[derive(Default)]
-struct VersionPair {
+struct DifferingVersions {
     pairs: Vec<[Option<Side>; 2]>,
     stored: Vec<Stored>,
     chunks: Chunks,
@@ -105,11 +103,11 @@ struct VersionPair {
 
 enum Side {
     Record(Record),
-    /// The next of the stored ones.
+    /// The record must be read from the backend. These sides occur in the order of [`DifferingVersions::stored`].
     Stored,
 }
 
-impl VersionPair {
+impl DifferingVersions {
     fn add(&mut self, key: &[u8], versions: [Option<&Version>; 2], keys_only: bool) {
         let pair = versions.map(|version| {
             let version = version?;

@@ -18,14 +18,14 @@ const MAX_EXAMINED: usize = 2_000_000;
 /// The most bytes of names that one call examines.
 const MAX_EXAMINED_BYTES: usize = 64 << 20;
 
-/// The part of the key space that is searched.
+/// The part of the key space that a search covers, and the size of a page of results.
 #[derive(Clone, Debug)]
 pub struct SearchQuery {
-    /// The beginning of all keys in question.
+    /// The prefix of the keys to search.
     pub prefix: Bytes,
-    /// Other keys are treated as absent.
+    /// The keys that the caller may see. All others are treated as absent.
     pub scope: Scope,
-    /// Skips smaller keys: [`Usage::next`] of the previous call.
+    /// The key at which to continue: [`Usage::next`] of the previous call.
     pub from: Bytes,
     /// The maximum number of results; at least 1.
     pub limit: usize,
@@ -105,7 +105,7 @@ impl Store {
     }
 }
 
-/// Visits existing keys until `visit` rejects one or the budget is used. Returns the first key that is left; empty if none is.
+/// Visits existing keys until `visit` breaks, or `max_keys` keys or [`MAX_EXAMINED_BYTES`] have been examined. Returns the key at which to continue, or an empty key at the end of the range.
 fn scan(
     index: &Index,
     query: &SearchQuery,
@@ -162,7 +162,7 @@ impl Matcher {
     }
 }
 
-/// The biggest parts so far. Among equally big ones the first stays.
+/// Collects the `limit` biggest keys or folders. Among equally big ones, those that were added first are kept.
 struct Largest {
     limit: usize,
     size: fn(&Sizes) -> u64,
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_are_those_of_a_full_sort() {
+    fn largest_keys_match_a_full_sort() {
         let (store, sizes) = random_store(&mut Random::new(4));
         let sized = |parts: Vec<Part>| -> Vec<(Bytes, u64)> {
             parts.into_iter().map(|part| (part.name, part.sizes.bytes)).collect()

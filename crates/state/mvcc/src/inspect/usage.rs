@@ -1,8 +1,6 @@
-//! What the parts of the key space take.
+//! Reports the space that keys occupy, by folder, as `du` does for files.
 //!
-//! Keys have no folders, but most people write them as paths. A part is a folder, which is all keys with a common beginning up
-//! to a separator, or a single key. The next part is found by a search for the first key behind the last one, and its sizes are
-//! sums of the index. So the time depends on the number of parts, and not on that of the keys in them.
+//! etcd has no folders, but most keys are written as paths. A *folder* is all keys with a common prefix that ends in a separator, and a *part* is a folder or a single key. A part's sizes come from the sums of the index, and the next part is found by seeking to the first key after it. So the time depends on the number of parts, and not on the number of keys in them.
 
 use std::ops::ControlFlow;
 
@@ -14,14 +12,14 @@ use crate::inspect::scope::Scope;
 use crate::sizes::Sizes;
 use crate::store::Store;
 
-/// A question for the parts below a prefix.
+/// A query for the parts below a prefix.
 #[derive(Clone, Debug)]
 pub struct UsageQuery {
-    /// The beginning of all keys in question.
+    /// The prefix of the keys to list.
     pub prefix: Bytes,
-    /// Other keys are treated as absent.
+    /// The keys that the caller may see. All others are treated as absent.
     pub scope: Scope,
-    /// What separates levels. Several in a row count as one.
+    /// The separator between the levels of a path. Separators at the start of a name belong to that name.
     pub separator: Bytes,
     /// Also groups keys that do not use the separator, see `Listing::guess_folder`.
     pub guess_folders: bool,
@@ -29,43 +27,43 @@ pub struct UsageQuery {
     pub depth: usize,
     /// Leaves out single keys.
     pub folders_only: bool,
-    /// Leaves out the parts whose names are less.
+    /// The name at which the page begins: [`Usage::next`] of the previous page.
     pub from: Bytes,
-    /// About how many parts are listed. A key with the name of the folder before it comes with that.
+    /// The size of a page, in parts. A key that has the same name as the last folder is added even beyond the limit.
     pub limit: usize,
 }
 
-/// The answer to a [`UsageQuery`].
+/// One page of the result of a [`UsageQuery`].
 #[derive(Clone, Debug)]
 pub struct Usage {
-    /// The current revision, whose state this is.
+    /// The revision that the result describes, which was the current one.
     pub revision: i64,
-    /// All keys with the prefix.
+    /// The sizes of all keys with the prefix.
     pub total: Sizes,
     /// The parts, in the order of their names.
     pub parts: Vec<Part>,
-    /// Where the next question begins; empty after the last part.
+    /// The name at which the next page begins; empty on the last page.
     pub next: Bytes,
 }
 
 /// A folder or a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Part {
-    /// The beginning of all keys in the folder, with the separator at its end; or the key.
+    /// The key, or the folder's prefix including its final separator.
     pub name: Bytes,
     /// Whether it is a single key.
     pub is_key: bool,
-    /// What is in it.
+    /// The sizes of the key, or of all keys in the folder.
     pub sizes: Sizes,
 }
 
-/// The most keys that one call looks at: with `folders_only` it may have to pass many.
+/// The most keys that one call examines. With `folders_only`, a call may skip many keys without filling its page.
 const KEYS_PER_CALL: usize = 200_000;
 
-/// The most bytes of names in an answer.
+/// The most bytes of names in one page.
 pub(crate) const BYTES_PER_CALL: usize = 1 << 20;
 
-/// How many keys must share a beginning for it to be guessed as a folder: one that ends with a colon, and any other.
+/// How many keys must share a prefix that ends in a colon for it to be guessed as a folder. [`MIN_KEYS`] applies to all other guessed prefixes.
 const MIN_KEYS_AT_COLON: usize = 2;
 const MIN_KEYS: usize = 10;
 
@@ -116,7 +114,7 @@ impl Listing<'_> {
                 match self.visit(key, || history.sizes()) {
                     Visited::Key => ControlFlow::Continue(()),
                     Visited::Folder(name) => {
-                        // The rest of the folder is passed by a search. Behind the last possible key there is nothing.
+                        // The walk restarts after the folder. `prefix_end` returns `[0]` if no key can follow it.
                         from = Some(prefix_end(name)).filter(|next| next.as_ref() != [0]);
                         ControlFlow::Break(())
                     }
@@ -126,7 +124,7 @@ impl Listing<'_> {
         }
     }
 
-    /// Lists the folders that begin with this key, and the key itself if it is on one of the levels.
+    /// Lists the folders that contain this key and are not listed yet, and the key itself if it is within the query's depth.
     fn visit<'k>(&mut self, key: &'k [u8], sizes: impl Fn() -> Sizes) -> Visited<'k> {
         let mut begin = self.query.prefix.len();
         for level in 1..=self.query.depth {
@@ -136,7 +134,7 @@ impl Listing<'_> {
                 return if is_listed { Visited::Key } else { Visited::Full };
             };
             let name = &key[..end];
-            // The names of new folders are greater than all before. Others are listed already.
+            // Folders are listed in ascending order, so a name that is not greater than the last one is listed already.
             if self.parts.last().is_none_or(|last| last.name < name) && self.query.from <= name {
                 let folder = KeyRange::prefix(&Bytes::copy_from_slice(name));
                 let sizes = self.query.scope.sizes(self.index, &folder);
@@ -152,7 +150,7 @@ impl Listing<'_> {
         Visited::Key
     }
 
-    /// The end of a folder for a key that has no separator after `begin`.
+    /// Guesses a folder for a key that has no separator after position `begin`. Returns the length of the folder's name.
     ///
     /// A folder is a prefix, so it must be decided in the same way for all keys in it. Therefore the first key with that prefix
     /// decides: it must have no separator left either, and must have the same boundary.
@@ -180,7 +178,7 @@ impl Listing<'_> {
 
     /// Adds a part. False if there is no room for it.
     fn list(&mut self, name: &[u8], is_key: bool, sizes: Sizes) -> bool {
-        // A next call that began with the key of that name would list its folder again.
+        // A page must not end between a folder and a key of the same name, or the next page would list the folder again.
         let has_name_of_last = self.parts.last().is_some_and(|last| last.name == name);
         let name = Bytes::copy_from_slice(name);
         let is_full = self.parts.len() >= self.query.limit || self.bytes >= BYTES_PER_CALL;
@@ -194,13 +192,13 @@ impl Listing<'_> {
     }
 }
 
-/// How the listing goes on behind a key.
+/// Where the listing continues after it has visited a key.
 enum Visited<'a> {
-    /// With the next key.
+    /// At the next key.
     Key,
-    /// Behind all keys of this folder.
+    /// After all keys of this folder.
     Folder(&'a [u8]),
-    /// Not at all.
+    /// Nowhere, because the page is full.
     Full,
 }
 
@@ -215,8 +213,7 @@ fn folder_end(key: &[u8], begin: usize, separator: &[u8]) -> Option<usize> {
     Some(at + found + separator.len())
 }
 
-/// Where a guessed folder of a key could end, and how many keys it needs: after the first colon; or, if the key has no separator
-/// at all, after the first `-`, `_`, `.` or `|`, or between a word and a number.
+/// Returns the position at which a guessed folder of `key` could end, and how many keys must share that prefix. The folder ends after the first colon. Failing that, and only if the key has no separator at all, it ends after the first `-`, `_`, `.` or `|`, or between a word and a number.
 fn boundary(key: &[u8], begin: usize, separator: &[u8]) -> Option<(usize, usize)> {
     let name = &key[begin..];
     let after = |marks: &[u8]| (1..name.len()).find(|&at| marks.contains(&name[at])).map(|at| begin + at + 1);
@@ -278,7 +275,7 @@ mod tests {
         ["/r/pods/a/1", "/r/pods/a/2", "/r/pods/b/1", "/r/nodes/n", "/r", "a/", "a/b", "plain", "a//c"];
 
     #[test]
-    fn folders_come_before_what_is_in_them() {
+    fn folders_are_listed_before_their_contents() {
         let store = store(&KEYS);
         for (prefix, depth, expected) in [
             ("", 1, "/r* 1, /r/ 4, a/ 3, plain* 1"),
@@ -297,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_join_to_the_whole() {
+    fn concatenated_pages_equal_the_full_listing() {
         let store = store(&KEYS);
         for depth in 1..5 {
             let whole = store.usage(&query("", depth)).parts;
@@ -367,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn what_begins_with_the_last_bytes_is_listed_too() {
+    fn keys_that_begin_with_0xff_are_listed() {
         let backend = Backend::open(Storage::memory(), Options::default()).unwrap();
         let (store, mut writer, _) = Store::open(backend).unwrap();
         let mut txn = writer.begin();

@@ -1,24 +1,24 @@
-//! The versions of one key.
+//! Lists the past versions of one key, newest first and in pages.
 
 use crate::error::{ReadError, missing_row};
 use crate::history::KeyInfo;
 use crate::record::Record;
 use crate::store::Store;
 
-/// A question for the versions of a key.
+/// A query for the versions of a key.
 #[derive(Clone, Copy, Debug)]
 pub struct VersionsQuery<'a> {
     /// The key.
     pub key: &'a [u8],
     /// Only versions before this revision; 0 for all.
     pub before: i64,
-    /// About how many are wanted. Those of one transaction come together.
+    /// The size of a page, in versions. It is exceeded where a page would otherwise end within a transaction.
     pub limit: usize,
-    /// The bytes of records that are read, and at least one; none if only the index is asked.
+    /// The approximate limit for the records of a page, in bytes. With `None`, no records are read, and the result comes from the index alone.
     pub records: Option<usize>,
 }
 
-/// The answer to a [`VersionsQuery`].
+/// One page of the result of a [`VersionsQuery`].
 #[derive(Clone, Debug)]
 pub struct Versions {
     /// The current revision.
@@ -27,20 +27,20 @@ pub struct Versions {
     pub compact_revision: i64,
     /// The versions, the newest first.
     pub versions: Vec<PastVersion>,
-    /// Whether there are older ones.
+    /// Whether older versions follow this page.
     pub more: bool,
 }
 
 /// One version of a key.
 #[derive(Clone, Debug)]
 pub struct PastVersion {
-    /// Its numbers. Those of a deletion are zero, but for the revision.
+    /// The version's metadata. For a deletion, all fields but `mod_revision` are zero.
     pub info: KeyInfo,
     /// Whether the key was deleted.
     pub tombstone: bool,
-    /// The bytes of its record.
+    /// The length of the stored record, in bytes.
     pub length: usize,
-    /// The record, if it was asked for and this is no deletion.
+    /// The record, if the query requested records and this version is not a deletion.
     pub record: Option<Record>,
 }
 
@@ -50,22 +50,22 @@ impl Store {
     /// # Errors
     /// When the backend fails.
     pub fn versions(&self, query: &VersionsQuery<'_>) -> Result<Versions, ReadError> {
-        // Under one lock, so that a later compaction removes nothing from the view.
+        // The history and the view are read under one lock, so that a later compaction removes nothing from the view.
         let (current, compact, history, view) = {
             let state = self.shared.state.read();
             (state.current, state.compact, state.index.get(query.key).cloned(), self.shared.backend.view()?)
         };
-        let mut answer =
+        let mut page =
             Versions { revision: current, compact_revision: compact, versions: Vec::new(), more: false };
-        let Some(history) = history else { return Ok(answer) };
+        let Some(history) = history else { return Ok(page) };
         let mut bytes = 0;
         let wanted = |main: i64| main <= current && (query.before <= 0 || main < query.before);
         for version in history.kept(compact).rev().filter(|version| wanted(version.main)) {
             let is_full =
-                answer.versions.len() >= query.limit || query.records.is_some_and(|most| bytes >= most);
-            let last = answer.versions.last().map(|last: &PastVersion| last.info.mod_revision.main);
+                page.versions.len() >= query.limit || query.records.is_some_and(|most| bytes >= most);
+            let last = page.versions.last().map(|last: &PastVersion| last.info.mod_revision.main);
             if is_full && last != Some(version.main) {
-                answer.more = true;
+                page.more = true;
                 break;
             }
             let at = version.revision();
@@ -74,13 +74,13 @@ impl Store {
                 false => None,
             };
             bytes += version.length as usize;
-            answer.versions.push(PastVersion {
+            page.versions.push(PastVersion {
                 info: version.info(),
                 tombstone: version.is_tombstone(),
                 length: version.length as usize,
                 record,
             });
         }
-        Ok(answer)
+        Ok(page)
     }
 }

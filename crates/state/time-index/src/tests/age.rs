@@ -3,7 +3,7 @@
 use testkit::Random;
 
 use super::*;
-use crate::note::Note;
+use crate::sample::Sample;
 
 const HOUR: i64 = 3_600;
 const DAY: i64 = 24 * HOUR;
@@ -13,34 +13,34 @@ fn seconds(seconds: i64) -> Duration {
     Duration::from_secs(seconds as u64)
 }
 
-/// A note of the revision and the entry that have the number of their second.
-fn note(time: i64, since: i64) -> Note {
-    Note::new(Moment { time, index: time as u64, revision: time }, since)
+/// A sample whose revision and index equal its second.
+fn sample(time: i64, since: i64) -> Sample {
+    Sample::new(Moment { time, index: time as u64, revision: time }, since)
 }
 
-fn with_notes(notes: impl Iterator<Item = Note>) -> Moments {
-    restored(&[saved(&Moments::default()), file::encode_all(&Vec::from_iter(notes))].concat())
+fn with_samples(samples: impl Iterator<Item = Sample>) -> TimeIndex {
+    restored(&[saved(&TimeIndex::default()), file::encode_all(&Vec::from_iter(samples))].concat())
 }
 
 #[test]
 fn old_times_are_rounded_down_and_gaps_stay_refused() {
-    let moments = Moments::default();
+    let time_index = TimeIndex::default();
     let (gap, end) = (BEGIN + 6_010..BEGIN + 6_030, BEGIN + KEPT as i64 + 100);
     for time in (BEGIN..=end).filter(|time| !gap.contains(time)) {
-        moments.applied(time as u64, time);
-        moments.catch_up(time);
+        time_index.applied(time as u64, time);
+        time_index.catch_up(time);
     }
-    assert_eq!(moments.written(end + 1), Some(end), "the search that thins the notes knows the present");
-    for moments in [&restored(&saved(&moments)), &moments] {
-        assert!(moments.map().notes().len() < KEPT * 3 / 5);
+    assert_eq!(time_index.written(end + 1), Some(end), "the search that thins the notes knows the present");
+    for time_index in [&restored(&saved(&time_index)), &time_index] {
+        assert!(time_index.map().samples().len() < KEPT * 3 / 5);
         let old = BEGIN + 12_000;
-        let moment = note(old - 1, 0).moment;
-        assert_eq!(moments.at(old), Ok(Found { moment, rounded_to: None }));
-        assert_eq!(moments.at(old + 59), Ok(Found { moment, rounded_to: Some(old) }));
-        assert_eq!(moments.written(old + 10), Some(old + 59));
-        assert_eq!(moments.revision_ago(seconds(end - old - 30)), Some(old - 1));
-        assert_eq!(moments.at(gap.start + 5), Err((Some(gap.start), Some(gap.end + 2))));
-        assert_eq!(revision_at(moments, end - 13 * HOUR), Some(end - 13 * HOUR - 1));
+        let moment = sample(old - 1, 0).moment;
+        assert_eq!(time_index.at(old), Ok(Found { moment, rounded_to: None }));
+        assert_eq!(time_index.at(old + 59), Ok(Found { moment, rounded_to: Some(old) }));
+        assert_eq!(time_index.written(old + 10), Some(old + 59));
+        assert_eq!(time_index.revision_ago(seconds(end - old - 30)), Some(old - 1));
+        assert_eq!(time_index.at(gap.start + 5), Err((Some(gap.start), Some(gap.end + 2))));
+        assert_eq!(revision_at(time_index, end - 13 * HOUR), Some(end - 13 * HOUR - 1));
     }
 }
 
@@ -48,76 +48,76 @@ fn old_times_are_rounded_down_and_gaps_stay_refused() {
 fn times_get_coarser_by_tiers_and_only_those_of_decades_ago_are_dropped() {
     let steps = [(12 * HOUR, 20_000), (HOUR / 2, 16_000), (30, 60_000), (1, 50_000)];
     let mut end = BEGIN;
-    let moments = with_notes(steps.into_iter().flat_map(|(step, count)| vec![step; count]).map(|step| {
+    let time_index = with_samples(steps.into_iter().flat_map(|(step, count)| vec![step; count]).map(|step| {
         end += step;
-        note(end, end)
+        sample(end, end)
     }));
-    assert_eq!(moments.map().notes().len(), 95_000);
+    assert_eq!(time_index.map().samples().len(), 95_000);
     for (age, resolution) in [(20 * DAY, 60), (300 * DAY, HOUR), (3_650 * DAY, DAY)] {
         let time = (end - age) / resolution * resolution + 10;
-        let found = moments.at(time).unwrap();
+        let found = time_index.at(time).unwrap();
         assert_eq!(found.rounded_to, Some(time - 10), "{age}");
-        assert_eq!(moments.revision_ago(seconds(end - time)), Some(found.moment.revision));
-        assert_eq!(moments.written(found.moment.revision), Some(found.moment.time));
+        assert_eq!(time_index.revision_ago(seconds(end - time)), Some(found.moment.revision));
+        assert_eq!(time_index.written(found.moment.revision), Some(found.moment.time));
     }
-    assert!(moments.at(BEGIN + 10 * DAY).is_err());
-    assert_eq!(moments.written(BEGIN + 10 * DAY), None);
+    assert!(time_index.at(BEGIN + 10 * DAY).is_err());
+    assert_eq!(time_index.written(BEGIN + 10 * DAY), None);
 }
 
 #[test]
 fn entries_that_change_no_key_cost_no_precision() {
-    let quiet = |time| Note::new(Moment { revision: time / 7_200, ..note(time, 0).moment }, time);
-    let moments = with_notes((0..=KEPT as i64).map(|at| quiet(BEGIN + 30 * at)));
-    assert!(moments.map().notes().len() < map::EXACT + 300);
+    let quiet = |time| Sample::new(Moment { revision: time / 7_200, ..sample(time, 0).moment }, time);
+    let time_index = with_samples((0..=KEPT as i64).map(|at| quiet(BEGIN + 30 * at)));
+    assert!(time_index.map().samples().len() < map::UNMERGED_SAMPLES + 300);
     assert_eq!(
-        moments.at(BEGIN + 7_215),
+        time_index.at(BEGIN + 7_215),
         Ok(Found { moment: quiet(BEGIN + 7_200).moment, rounded_to: None })
     );
 }
 
 #[test]
-fn notes_of_one_minute_are_merged_unless_their_time_goes_back() {
+fn samples_of_one_minute_are_merged_unless_time_goes_back() {
     let times = [0, 10, 10, 20, 18, 19].into_iter().chain(60..).map(|second| BEGIN + second);
-    let numbered = |(at, time)| Note::new(Moment { time, ..note(at, 0).moment }, time);
+    let numbered = |(at, time)| Sample::new(Moment { time, ..sample(at, 0).moment }, time);
     let mut map = map::Map::default();
     map.replace((1..).zip(times).take(KEPT + 1).map(numbered).collect());
-    assert_eq!([0, 1, 2].map(|at| map.notes()[at].moment.time - BEGIN), [20, 19, 119]);
+    assert_eq!([0, 1, 2].map(|at| map.samples()[at].moment.time - BEGIN), [20, 19, 119]);
 }
 
 /// Release 0.4.0 has written it in two starts, with one put in each.
 #[test]
 fn a_file_of_the_last_release_is_read() {
-    let (moments, journal) = (Moments::default(), Journal::new(0xcdf8_1819_4e3a_8c32, 0x8e9e_05c5_2164_694d));
-    assert!(journal.restore(&moments, include_bytes!("6a416eec.moments"), 7));
-    assert_eq!([2, 3].map(|revision| moments.written(revision)), [Some(1_798_823_911), Some(1_798_823_925)]);
-    assert_eq!([1, 8, 9].map(|ago| moments.revision_ago(seconds(ago))), [Some(3), Some(2), Some(1)]);
+    let (time_index, journal) = (TimeIndex::default(), Journal::new(0xcdf8_1819_4e3a_8c32, 0x8e9e_05c5_2164_694d));
+    assert!(journal.restore(&time_index, include_bytes!("6a416eec.moments"), 7));
+    assert_eq!([2, 3].map(|revision| time_index.written(revision)), [Some(1_798_823_911), Some(1_798_823_925)]);
+    assert_eq!([1, 8, 9].map(|ago| time_index.revision_ago(seconds(ago))), [Some(3), Some(2), Some(1)]);
 }
 
 #[test]
 fn the_unmarked_minutes_of_earlier_releases_are_not_gaps() {
-    let minutes = (1..=100).map(|at| BEGIN + 60 * at - 1).map(|time| note(time, time - 60));
-    let exact = (BEGIN + 6_000..).take(map::EXACT + 1).map(|time| note(time, time - 1));
-    let moments = with_notes(minutes.chain(exact));
-    assert_eq!(moments.at(BEGIN + 630).unwrap().rounded_to, Some(BEGIN + 600));
-    assert_eq!(moments.revision_ago(seconds(56_000 - 630)), Some(BEGIN + 599));
+    let minutes = (1..=100).map(|at| BEGIN + 60 * at - 1).map(|time| sample(time, time - 60));
+    let exact = (BEGIN + 6_000..).take(map::UNMERGED_SAMPLES + 1).map(|time| sample(time, time - 1));
+    let time_index = with_samples(minutes.chain(exact));
+    assert_eq!(time_index.at(BEGIN + 630).unwrap().rounded_to, Some(BEGIN + 600));
+    assert_eq!(time_index.revision_ago(seconds(56_000 - 630)), Some(BEGIN + 599));
 }
 
 #[test]
 fn recording_does_not_wait_for_a_search() {
-    let moments = Moments::default();
-    let searching = moments.map();
-    moments.fall_behind();
-    moments.confirm(None);
-    run(&moments, 1_000..1_100);
-    assert!(Journal::new(1, 1).is_due(&moments, Duration::ZERO) && !moments.is_behind());
-    assert_eq!((moments.newest(0).revision, moments.gaps()), (109, 1));
+    let time_index = TimeIndex::default();
+    let searching = time_index.map();
+    time_index.fall_behind();
+    time_index.confirm(None);
+    run(&time_index, 1_000..1_100);
+    assert!(Journal::new(1, 1).is_due(&time_index, Duration::ZERO) && !time_index.is_behind());
+    assert_eq!((time_index.newest(0).revision, time_index.gaps()), (109, 1));
     drop(searching);
-    assert_eq!(revision_at(&moments, 1_055), Some(105));
+    assert_eq!(revision_at(&time_index, 1_055), Some(105));
 }
 
 /// A member with its file.
 struct Member {
-    moments: Moments,
+    time_index: TimeIndex,
     journal: Journal,
     file: Vec<u8>,
     uptime: i64,
@@ -125,16 +125,16 @@ struct Member {
 
 impl Member {
     fn start(file: &[u8]) -> Member {
-        Member { moments: restored(file), journal: Journal::new(1, 1), file: file.to_vec(), uptime: 0 }
+        Member { time_index: restored(file), journal: Journal::new(1, 1), file: file.to_vec(), uptime: 0 }
     }
 
     /// Runs for a second.
     fn tick(&mut self, time: i64, revision: i64) {
         self.uptime += 1;
-        self.moments.applied(revision as u64, revision);
-        self.moments.catch_up(time);
-        if self.journal.is_due(&self.moments, seconds(self.uptime)) {
-            match self.journal.next_write(&self.moments, seconds(self.uptime), time) {
+        self.time_index.applied(revision as u64, revision);
+        self.time_index.catch_up(time);
+        if self.journal.is_due(&self.time_index, seconds(self.uptime)) {
+            match self.journal.next_write(&self.time_index, seconds(self.uptime), time) {
                 Write::Append(bytes) => self.file.extend(bytes),
                 Write::Replace(bytes) => self.file = bytes,
             }
@@ -143,7 +143,7 @@ impl Member {
 }
 
 #[test]
-fn idle_time_outlasts_crashes_and_costs_one_note_an_hour() {
+fn idle_time_survives_crashes_and_costs_one_sample_an_hour() {
     let mut member = Member::start(&[]);
     for time in BEGIN..BEGIN + 2 * HOUR {
         if time % 120 == 0 {
@@ -152,7 +152,7 @@ fn idle_time_outlasts_crashes_and_costs_one_note_an_hour() {
         member.tick(time, 7);
     }
     assert_eq!(
-        [HOUR * 3 / 2, 2 * HOUR].map(|ago| member.moments.revision_ago(seconds(ago))),
+        [HOUR * 3 / 2, 2 * HOUR].map(|ago| member.time_index.revision_ago(seconds(ago))),
         [Some(7), None]
     );
     (2 * HOUR..12 * HOUR).for_each(|time| member.tick(BEGIN + time, 7));
@@ -162,17 +162,17 @@ fn idle_time_outlasts_crashes_and_costs_one_note_an_hour() {
 }
 
 #[test]
-fn the_file_is_written_anew_when_it_is_long_and_not_for_each_gap() {
+fn the_file_is_rewritten_when_long_but_not_per_gap() {
     let mut member = Member::start(&[]);
     (BEGIN..BEGIN + KEPT as i64 + 10).for_each(|time| member.tick(time, time));
     assert!(member.file.len() < KEPT * 3 / 5 * 36);
     member.journal.rewrite_from(Duration::ZERO);
     let mut write_after =
-        |pause| member.journal.next_write(&member.moments, seconds(member.uptime + pause), 0);
+        |pause| member.journal.next_write(&member.time_index, seconds(member.uptime + pause), 0);
     assert!(matches!((write_after(60), write_after(1_000)), (Write::Append(_), Write::Replace(_))));
 }
 
-/// Three members crash, lose their files and share their notes, while one clock or all of them jump by hours or years.
+/// Three members crash, lose their files and share their samples, while one clock or all of them jump by hours or years.
 #[test]
 fn no_jump_of_a_clock_ages_a_revision() {
     testkit::seeds::each(0..300, |seed| {
@@ -191,7 +191,7 @@ fn no_jump_of_a_clock_ages_a_revision() {
                 4 => members[one] = Member::start(&[]),
                 5 | 6 => (members[one], down_until[one]) = (Member::start(&members[one].file), time + 20),
                 7..40 if offsets[one] == offsets[other] && one != other => {
-                    members[one].moments.inherit(&members[other].moments.share(0));
+                    members[one].time_index.inherit(&members[other].time_index.share(0));
                     members[one].journal.rewrite_from(Duration::ZERO);
                 }
                 _ => {}
@@ -199,10 +199,10 @@ fn no_jump_of_a_clock_ages_a_revision() {
             for at in (0..3).filter(|at| time >= down_until[*at]) {
                 members[at].tick(BEGIN + time + offsets[at], revision);
                 // While two clocks disagree, their members observe each second under two times, and both can be inherited.
-                let too_old = members[at].moments.revision_ago(seconds(2 * time + 20));
-                assert_eq!(too_old, None, "at {time}: {:?}", members[at].moments.map().notes());
+                let too_old = members[at].time_index.revision_ago(seconds(2 * time + 20));
+                assert_eq!(too_old, None, "at {time}: {:?}", members[at].time_index.map().samples());
             }
         }
-        assert!(members.iter().all(|member| member.moments.revision_ago(seconds(60)).is_some()));
+        assert!(members.iter().all(|member| member.time_index.revision_ago(seconds(60)).is_some()));
     });
 }

@@ -14,7 +14,7 @@ use http::{Request, Response};
 use peer::client::ClientError;
 
 use super::checks::LogMirror;
-use super::duty_host::RecordFile;
+use super::controller_host::RecordFile;
 use super::empty_starts::Site;
 use super::event::{PendingResponse, ProcessId};
 use super::member::Identity;

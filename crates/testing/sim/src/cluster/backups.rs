@@ -18,8 +18,8 @@ use apply::backups::Change;
 use apply::{Cluster, Machine, Published, Shared, snapshot};
 use backend::{Backend, Storage};
 use backup::{
-    Archive, Beginning, Catalog, Control, FailingStore, Id, Keys, Moment, Moments, Mounted, Objects,
-    RestorePoint, Retention, Route, Schedule, Source, Taken, Unsaved, Until, Wanted,
+    Archive, DataOrigin, Catalog, Control, FailingStore, Id, Keys, Moment, TimeIndex, Mounted, Objects,
+    RestorePoint, Retention, Route, Schedule, Source, PendingFull, Unsaved, Until, Wanted,
 };
 use bytes::Bytes;
 use clock::Clock;
@@ -148,7 +148,7 @@ pub(super) struct Shelf {
 pub(super) struct Writer {
     pub(super) process: ProcessId,
     view: Arc<Mutex<View>>,
-    moments: Arc<Moments>,
+    moments: Arc<TimeIndex>,
     pub(super) control: Arc<Control>,
     task: Task<Option<Unsaved>>,
     /// What it has returned, once it has ended.
@@ -358,7 +358,7 @@ impl Shelf {
 impl Writer {
     fn new(member: &Rc<Member>, archive: &Archive, seed: u64) -> Writer {
         let (view, control) = (Arc::new(Mutex::new(View::default())), Arc::new(Control::default()));
-        let moments = Arc::new(Moments::default());
+        let moments = Arc::new(TimeIndex::default());
         let source = ThisMember {
             member: SendWrapper::new(Rc::clone(member)),
             view: Arc::clone(&view),
@@ -392,7 +392,7 @@ struct View {
 struct ThisMember {
     member: SendWrapper<Rc<Member>>,
     view: Arc<Mutex<View>>,
-    moments: Arc<Moments>,
+    moments: Arc<TimeIndex>,
     random: Mutex<Random>,
 }
 
@@ -421,15 +421,15 @@ impl Source for ThisMember {
     }
 
     fn is_current(&self) -> bool {
-        self.member.duties.phases.published.is_set()
+        self.member.controllers.phases.published.is_set()
     }
 
     fn record(&self, change: Change, term: u64) -> impl Future<Output = bool> + Send {
-        self.member.duties.backups.record(self, change, term)
+        self.member.controllers.backups.record(self, change, term)
     }
 
-    fn beginning(&self) -> Beginning {
-        Beginning::default()
+    fn beginning(&self) -> DataOrigin {
+        DataOrigin::default()
     }
 
     fn term(&self) -> u64 {
@@ -440,12 +440,12 @@ impl Source for ThisMember {
         backups::leading_term(&self.member.engine)
     }
 
-    fn is_outvoted(&self) -> bool {
-        backups::is_outvoted(&self.member.engine)
+    fn differs_from_majority(&self) -> bool {
+        backups::is_diverged(&self.member.engine)
     }
 
     fn confirm(&self, term: u64) -> impl Future<Output = bool> + Send {
-        self.member.duties.backups.confirm(&self.member.engine, self, term)
+        self.member.controllers.backups.confirm(&self.member.engine, self, term)
     }
 
     fn time(&self) -> i64 {
@@ -464,7 +464,7 @@ impl Source for ThisMember {
         self.random.lock().next_u64()
     }
 
-    fn moments(&self) -> &Moments {
+    fn moments(&self) -> &TimeIndex {
         &self.moments
     }
 
@@ -493,7 +493,7 @@ impl Source for ThisMember {
         Ok(read.find(|(_, entries)| !entries.is_empty()))
     }
 
-    async fn take(&self) -> Result<Taken, String> {
+    async fn take(&self) -> Result<PendingFull, String> {
         let taken = snapshot::take(self.member.engine.backend()).map_err(|error| error.to_string())?;
         let (meta, revision) = (taken.meta().clone(), taken.revision().map_err(|error| error.to_string())?);
         let mut body = taken.write_to(Cursor::new(Vec::new())).map_err(|error| error.to_string())?;
@@ -503,13 +503,13 @@ impl Source for ThisMember {
         let size = body.len() as u64;
         send.try_send(Ok(body)).map_err(|error| error.to_string())?;
         let moment = Moment { time: self.time(), index: meta.index.0, revision };
-        Ok(Taken { moment, meta, size, pieces })
+        Ok(PendingFull { moment, meta, size, pieces })
     }
 
     async fn drill(&self, archive: &Archive, route: Route) -> Result<(), backup::Error> {
         let dir = scratch().map_err(|error| backup::Error::Local(error.0))?;
         let expected = backups::expected_hash(&self.member.shared().store, &route);
-        let restored = backup::rehearse(archive, &route, dir.path(), backup::Room::Unlimited).await?;
+        let restored = backup::replay_for_drill(archive, &route, dir.path(), backup::Budget::Unlimited).await?;
         // Otherwise the drill would compare nothing.
         assert!(expected.is_none_or(|own| own.revision == restored.revision), "{expected:?}, {restored:?}");
         self.view.lock().wrong_drill = backups::check_drill(expected, &route, &restored).err();

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use controllers::corruption::standing;
+use controllers::corruption::consistency_status;
 
 use super::bad_disks::plan;
 use super::checks::{Checked, ensure};
@@ -48,14 +48,14 @@ pub(crate) fn run(seed: u64) -> Checked {
     if lacks_majority {
         // With just a quorum, the comparison after a start can take over 20 seconds.
         world.run_for(40 * SECOND)?;
-        let is_known = world.up().into_iter().any(|machine| world.is_in_doubt(machine));
+        let is_known = world.up().into_iter().any(|machine| world.is_undecided(machine));
         ensure!(is_known, "no member knows of the difference{}", world.describe_members());
         down.iter().try_for_each(|machine| world.start(*machine))?;
     }
     world.env.outvoted = world.env.wrong_hashes;
     world.run_for(30 * SECOND)?;
     // A member stops comparing once a majority agrees with it, so it misses one that connects later. That one's own start decides.
-    let found = world.inspect(restarted, |thread| standing(thread));
+    let found = world.inspect(restarted, |thread| consistency_status(thread));
     let has_missed = found.is_some_and(|found| found.is_confirmed && found.differing.is_empty());
     if !lacks_majority && restarted != wrong && has_missed {
         restart(&mut world, wrong)?;
@@ -89,14 +89,14 @@ impl World {
             .is_some_and(|member| member.service.gate.check(api::Method::Range).is_ok())
     }
 
-    fn is_in_doubt(&mut self, machine: usize) -> bool {
-        self.inspect(machine, |thread| standing(thread).is_in_doubt()).unwrap_or(false)
+    fn is_undecided(&mut self, machine: usize) -> bool {
+        self.inspect(machine, |thread| consistency_status(thread).is_undecided()).unwrap_or(false)
     }
 
     pub(super) fn expect_outvoted(&self, machine: usize) -> Checked {
         ensure!(!self.serves_keys(machine), "machine {machine} serves keys, although its data differ");
         let writes =
-            self.slots[machine].member().is_some_and(|one| !controllers::backups::is_outvoted(&one.engine));
+            self.slots[machine].member().is_some_and(|one| !controllers::backups::is_diverged(&one.engine));
         ensure!(!writes, "machine {machine} writes backups, although its data differ");
         ensure!(self.leader() != Some(machine), "machine {machine} leads, although its data differ");
         Ok(())

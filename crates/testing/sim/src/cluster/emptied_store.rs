@@ -8,7 +8,7 @@ use std::time::Duration;
 use api::Method;
 use api::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
 use controllers::LocalMember;
-use controllers::corruption::{standing, suspect};
+use controllers::corruption::{consistency_status, suspect};
 use service::{Error, kv};
 
 use super::checks::{Checked, ensure};
@@ -47,7 +47,7 @@ pub(crate) fn run(seed: u64) -> Checked {
         world.run_at_any_member(async |thread| drop(compact(thread).await));
         world.run_for(COMPACTION_TIME)?;
         for machine in world.up() {
-            let differing = world.inspect(machine, |thread| standing(thread).differing).unwrap_or_default();
+            let differing = world.inspect(machine, |thread| consistency_status(thread).differing).unwrap_or_default();
             ensure!(differing.is_empty(), "machine {machine} finds that the members {differing:x?} differ");
         }
     }

@@ -13,8 +13,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use clock::Clock as _;
-use controllers::joining::{Applicant, ClusterToJoin, find_cluster, judge_backups};
-use controllers::start::{Answer, Directory, Flags, Step, next_step};
+use controllers::joining::{Applicant, ClusterToJoin, find_cluster, check_backups};
+use controllers::start::{StepResult, Directory, Flags, Step, next_step};
 
 use super::applicants::{CLUSTER, Joining, SearchHost};
 use super::checks::{Checked, ensure};
@@ -54,9 +54,9 @@ impl Site {
                         cluster = find_cluster(applicant, CLUSTER, &[peer_url(machine)], host).await;
                     }
                     Some(if matches!(cluster, ClusterToJoin::Bootstrap(_)) {
-                        Answer::NoCluster
+                        StepResult::NoCluster
                     } else {
-                        Answer::Admitted
+                        StepResult::Admitted
                     })
                 }
                 Step::ReadBackups => {
@@ -67,7 +67,7 @@ impl Site {
                         if fails { Err(String::new()) } else { Ok(self.has_backups.get().then(String::new)) };
                     let read = read
                         .or_else(|error| if self.ignores == Some(machine) { Ok(None) } else { Err(error) });
-                    Some(judge_backups(read, CLUSTER, &others, host).await)
+                    Some(check_backups(read, CLUSTER, &others, host).await)
                 }
                 Step::AwaitRestore | Step::AwaitBackups => {
                     host.sleep(Duration::from_secs(1)).await;

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::checks::{Checked, Checks, Violation};
+use super::controller_host::RecordFile;
 use super::disk_reads::MissCounts;
-use super::duty_host::RecordFile;
 use super::etcd::DoubtCounts;
 use super::event::{Event, ProcessId};
 use super::floors::FloorCounts;

@@ -1,6 +1,6 @@
 //! Members that stand for etcd in a mixed cluster, and the questions that the others ask them.
 //!
-//! Such a member runs the pipeline of Cairn, and differs where [`apply::Doubts`] says that etcd does: it logs every request for a learner,
+//! Such a member runs the pipeline of Cairn, and differs where [`apply::UndecidedConfChanges`] says that etcd does: it logs every request for a learner,
 //! and refuses the entry by its own limit when it applies it. On the peer port it describes itself as etcd does.
 
 use std::pin::pin;
@@ -10,7 +10,7 @@ use api::access::Route;
 use apply::Evidence;
 use bytes::Bytes;
 use controllers::calls::{CLUSTER_ID, members};
-use controllers::membership::doubtful_learners::{self, PeerPrograms};
+use controllers::membership::undecided_learners::{self, PeerPrograms};
 use controllers::{LocalMember as _, MembershipHost as _};
 use engine::Pause;
 use http::{Request, Response, StatusCode};
@@ -71,14 +71,14 @@ impl Thread<'_> {
         if self.member.etcd.is_some() {
             return Evidence::Limit(self.env(|env| env.plan.etcd.as_ref().expect("it runs").max_learners));
         }
-        let mut question = pin!(doubtful_learners::ask(self, learner, entry));
+        let mut question = pin!(undecided_learners::query(self, learner, entry));
         let response = loop {
             match question.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(response) => break response,
                 Poll::Pending => self.sleep(5 * MILLISECOND, Pause::Step),
             }
         };
-        let evidence = doubtful_learners::decide(self, learner, response);
+        let evidence = undecided_learners::decide(self, learner, response);
         let has_had_etcd = self.env(|env| env.plan.etcd.is_some());
         assert!(
             has_had_etcd || evidence == Evidence::NO_ETCD || !matches!(evidence, Evidence::Limit(_)),

@@ -60,7 +60,7 @@ impl Host for Thread<'_> {
     fn recovery_changed(&self, recovery: Option<Recovery>) {
         controllers::leadership::lost_entries::record(
             &data_dir(&self.member.disk),
-            &self.member.duties.leadership,
+            &self.member.controllers.leadership,
             recovery,
         );
     }
@@ -70,10 +70,10 @@ impl Host for Thread<'_> {
     }
 
     fn allows_learners(&self) -> bool {
-        self.member.etcd.is_none() && self.member.duties.settings.max_learners > 0
+        self.member.etcd.is_none() && self.member.controllers.settings.max_learners > 0
     }
 
-    fn ask_etcd(&self, learner: u64, entry: raft::Index) -> Evidence {
+    fn query_etcd(&self, learner: u64, entry: raft::Index) -> Evidence {
         self.find_evidence(learner, entry)
     }
 
@@ -87,7 +87,7 @@ impl Host for Thread<'_> {
     }
 
     fn make_snapshot(&self, to: NodeId) {
-        if !self.member.duties.snapshots.request(self, to) {
+        if !self.member.controllers.snapshots.request(self, to) {
             return;
         }
         let check = Task::new(move |thread| {
@@ -103,7 +103,7 @@ impl Host for Thread<'_> {
     fn install(&self, machine: &mut Machine, snapshot: &Snapshot) -> Result<Installed, Failure> {
         let (member, meta) = (&self.member, &snapshot.meta);
         let path = body_path(meta.index);
-        let installed = member.duties.snapshots.install(machine, meta.index, &member.duties.compaction)?;
+        let installed = member.controllers.snapshots.install(machine, meta.index, &member.controllers.compaction)?;
         let _ = wal::Disk::remove(&member.disk, &path);
         member.disk_reads.note_snapshot();
         self.env(|env| {
@@ -126,7 +126,7 @@ impl Host for Thread<'_> {
     }
 
     fn leadership_changed(&self, before: Leadership, now: Leadership) {
-        self.member.duties.leadership.follow(before, now, self.now());
+        self.member.controllers.leadership.follow(before, now, self.now());
         self.env(|env| {
             env.add_to_trace(&[4, self.member.id, now.term, now.leader]);
             if now.leads && (!before.leads || before.term != now.term) {
@@ -148,13 +148,13 @@ impl Host for Thread<'_> {
     }
 
     fn log_is_busy(&self, busy: bool) {
-        let wait = &self.member.duties.leadership.wal_wait;
+        let wait = &self.member.controllers.leadership.wal_wait;
         if busy { wait.begin(self.now()) } else { wait.end(self.now()) }
     }
 
     fn log_synced(&self, synced: &Synced) {
         let member = &self.member;
-        member.duties.leadership.placement.synced(synced.syncing);
+        member.controllers.leadership.placement.synced(synced.syncing);
         self.env(|env| {
             env.add_to_trace(&[5, member.id, synced.last.map_or(0, |id| id.0)]);
             let mut unsynced = member.unsynced.borrow_mut();
@@ -227,7 +227,7 @@ impl Thread<'_> {
     /// Sends a snapshot with its body. The transfer fails if no response arrives within some seconds.
     fn send_snapshot(&self, message: Message) {
         let (member, to) = (&self.member, message.to);
-        let Some(state) = member.duties.snapshots.begin_transfer(self, &message) else { return };
+        let Some(state) = member.controllers.snapshots.begin_transfer(self, &message) else { return };
         let (body, meta) = (state.view.stream(&state.layout, Vec::new()), state.view.meta());
         self.env(|env| {
             let now = env.now();

@@ -21,13 +21,13 @@ use apply::Member;
 use bytes::Bytes;
 use clock::Clock as _;
 use controllers::joining::{Applicant, ClusterToJoin, removed};
-use controllers::start::{Answer, Step};
+use controllers::start::{StepResult, Step};
 use http::Request;
 use raft::NodeId;
 
 use super::applicants::{CLUSTER, Joining, Outcome, RemovedDisk, Search, SearchHost, Wait};
 use super::checks::{Checked, LogMirror, ensure};
-use super::duty_host;
+use super::controller_host;
 use super::env::Env;
 use super::event::{Event, JoinEvent, MemberEvent, PendingResponse, ProcessId};
 use super::executor::Task;
@@ -113,7 +113,7 @@ impl JoinDriver<'_> {
                 Outcome::Cluster(site.start(machine, &applicant, host).await)
             });
         }
-        let restores = self.world.next_step(machine, Some(&Answer::NoCluster)) == Step::Restore;
+        let restores = self.world.next_step(machine, Some(&StepResult::NoCluster)) == Step::Restore;
         self.begin_search(machine, Some(apply::to_json(&applicant)), async move |host| {
             match controllers::joining::find_cluster(&applicant, CLUSTER, &[peer_url(machine)], host).await {
                 ClusterToJoin::Bootstrap(names) if restores => {
@@ -201,12 +201,12 @@ impl JoinDriver<'_> {
                 .env
                 .placeholders
                 .get(&machine)
-                .map(|body| duty_host::unavailable(body.clone()).into());
+                .map(|body| controller_host::unavailable(body.clone()).into());
             return send(&mut self.world.env, machine, from.0, JoinEvent::Response(from, reply, response));
         }
         let task = Task::new(move |thread| {
             Box::pin(async move {
-                let response = Some(duty_host::respond(thread, request).await.into());
+                let response = Some(controller_host::respond(thread, request).await.into());
                 thread.env(|env| send(env, machine, from.0, JoinEvent::Response(from, reply, response)));
                 Ok(())
             })
@@ -227,10 +227,10 @@ impl JoinDriver<'_> {
         };
         let (answer, expected) = match found {
             ClusterToJoin::Bootstrap(_) if self.world.joining().has_backups == Some(false) => {
-                (Answer::NoBackups, Step::Found)
+                (StepResult::NoBackups, Step::Bootstrap)
             }
-            ClusterToJoin::Bootstrap(_) => (Answer::NoCluster, Step::Found),
-            _ => (Answer::Admitted, Step::Join),
+            ClusterToJoin::Bootstrap(_) => (StepResult::NoCluster, Step::Bootstrap),
+            _ => (StepResult::Admitted, Step::Join),
         };
         if self.world.next_step(machine, Some(&answer)) == Step::SetAside {
             self.remove_disk(machine);
@@ -279,7 +279,7 @@ impl JoinDriver<'_> {
         let (history, peer) =
             members.find(|(_, peer)| peer.shared().cluster.get().members.contains_key(&id))?;
         let cluster_id = peer.engine.cluster_id();
-        let origin = peer.duties.identity.lock().origin().clone();
+        let origin = peer.controllers.identity.lock().origin().clone();
         data_dir(&self.world.slots[machine].disk)
             .update(|state| state.identity.origin = origin)
             .expect("a new disk works");

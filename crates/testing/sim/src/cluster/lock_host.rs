@@ -11,7 +11,7 @@ use api::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
 use apply::Shared;
 use auth::{Identity, Readable};
 use clock::Clock;
-use engine::{Answer, Error, RaftStatus, RequestId};
+use engine::{ProposalResult, Error, RaftStatus, RequestId};
 use raft::Proposal;
 use send_wrapper::SendWrapper;
 use service::leases::LeaseError;
@@ -101,7 +101,7 @@ delegate!(Clock {
 delegate!(Consensus {
     fn status(&self) -> &RaftStatus;
     fn submit_entry(&self, wait: Wait, encode: impl FnOnce(RequestId) -> Result<Proposal, Error>)
-        -> Result<oneshot::Receiver<Answer>, Error>;
+        -> Result<oneshot::Receiver<ProposalResult>, Error>;
     fn read_index(&self) -> impl Future<Output = Result<(), Error>> + Send;
     fn next_leader(&self) -> impl Future<Output = ()> + Send;
     fn renew_at_leader(&self, ids: &[i64], confirms: Option<u64>, limit: Duration)

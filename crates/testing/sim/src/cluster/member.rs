@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use apply::Shared;
 use backend::{Backend, Storage, Target};
-use controllers::DutySettings;
+use controllers::ControllerSettings;
 use controllers::compaction::compactor::Compactor;
 use controllers::identity::{SharedIdentity, open_directory_ids};
 use controllers::leadership::Ticker;
@@ -25,8 +25,8 @@ use wal::{LogReader, Wal};
 use watch::Hub;
 
 use super::checks::{LogMirror, Violation, ensure};
+use super::controller_host::{self, ControllerState};
 use super::disk_reads::DiskReads;
-use super::duty_host::{self, DutyState};
 use super::env::Env;
 use super::event::ProcessId;
 use super::executor::TaskQueue;
@@ -129,7 +129,7 @@ pub(crate) struct Identity {
 
 /// A shard, and its tasks.
 pub(crate) struct ShardThread {
-    pub(crate) shard: Shard<TaskWaiter<engine::Answer>, TaskWaiter<Result<(), engine::Error>>>,
+    pub(crate) shard: Shard<TaskWaiter<engine::ProposalResult>, TaskWaiter<Result<(), engine::Error>>>,
     pub(crate) mail: RefCell<Mail>,
     pub(crate) watch_rights: RefCell<WatchRights>,
     pub(crate) tasks: TaskQueue,
@@ -154,7 +154,7 @@ pub(crate) struct Member {
     pub(crate) ticker: RefCell<Ticker>,
     pub(crate) compactor: RefCell<Compactor>,
     pub(crate) scrubber: RefCell<Scrubber>,
-    pub(crate) duties: DutyState,
+    pub(crate) controllers: ControllerState,
     pub(crate) disk_reads: DiskReads,
     /// The release of etcd for which it stands, if any.
     pub(crate) etcd: Option<peer::EtcdVersion>,
@@ -229,7 +229,7 @@ impl MemberFiles<'_> {
     /// Opens the store and the WAL, or creates them, as a server does.
     pub(crate) fn recover(
         mut self,
-        flags: &DutySettings,
+        flags: &ControllerSettings,
         machine_options: apply::Options,
     ) -> Result<(Backend, StoredMember), Halt> {
         let options = backend::Options {
@@ -262,7 +262,7 @@ impl DataDirectory for MemberFiles<'_> {
     }
 
     fn prepare_first_start(&mut self) -> Result<FirstLog, Halt> {
-        let (hard_state, entries) = startup::founding_entries(&self.identity.founders);
+        let (hard_state, entries) = startup::initial_entries(&self.identity.founders);
         let hard_state = (!entries.is_empty()).then_some(hard_state);
         Ok(FirstLog { id: self.identity.id, cluster_id: self.identity.cluster_id, hard_state, entries })
     }
@@ -289,8 +289,8 @@ impl DataDirectory for MemberFiles<'_> {
 }
 
 /// The settings of a member that has no peers.
-pub(crate) fn lone_settings() -> DutySettings {
-    duty_host::settings(&Plan::quiet(0, 1), 0, None)
+pub(crate) fn lone_settings() -> ControllerSettings {
+    controller_host::settings(&Plan::quiet(0, 1), 0, None)
 }
 
 pub(crate) fn min_ttl(plan: &Plan) -> i64 {
@@ -316,7 +316,7 @@ impl Member {
         };
         let quota = apply::quota::Quota::from_flag(plan.quota.unwrap_or(0));
         let machine_options = apply::Options { lease, quota, ..apply::Options::default() };
-        let mut flags = duty_host::settings(plan, process_id.0, identity.name.as_deref());
+        let mut flags = controller_host::settings(plan, process_id.0, identity.name.as_deref());
         flags.rejoin_token.clone_from(&env.rejoin_tokens[process_id.0]);
         if plan.tenants {
             flags.keep_history = Duration::from_secs([0, 0, 0, 3, 10][random.below(5) as usize]);
@@ -361,7 +361,7 @@ impl Member {
         let process = random.next_u64();
         let ids = open_directory_ids(&dir, &state, process, is_new, false);
         let loaded = SharedIdentity::new(dir, state, ids);
-        let duties = DutyState::new(flags, loaded, records[process_id.0].clone(), process);
+        let controllers = ControllerState::new(flags, loaded, records[process_id.0].clone(), process);
         let started = node.raft().hard_state();
         ensure!(
             started.term > stored.term || (started.term, started.vote) == (stored.term, stored.vote),
@@ -409,7 +409,7 @@ impl Member {
             flusher: RefCell::new(Flusher::new(now)),
             ticker: RefCell::new(Ticker::new(now)),
             compactor: RefCell::default(),
-            duties,
+            controllers,
             disk_reads: DiskReads::default(),
             etcd: plan.etcd_on(process_id.0),
             started: Instant::now(),

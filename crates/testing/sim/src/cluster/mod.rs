@@ -49,7 +49,7 @@
 //! | `permissions`, `floors`, `checks` | invariants |
 //! | `requests`, `event` | requests of clients, and all other events |
 //! | `env` | the state that all threads share |
-//! | `duty_host` | the settings, connections and files of a member's duties |
+//! | `controller_host` | the settings, connections and files of a member's controllers |
 //! | `member` | a member and its parts, opened from a disk |
 //! | `sim_thread` | threads that run one at a time |
 //! | `executor` | the `async` tasks of a member's shards: timers, proposals, requests to peers |
@@ -104,10 +104,10 @@ mod backups;
 mod bad_disks;
 mod bad_links;
 mod checks;
+mod controller_host;
 mod differences;
 mod disk_reads;
 mod distance;
-mod duty_host;
 mod emptied_store;
 mod empty_starts;
 mod env;

@@ -178,9 +178,9 @@ impl World {
     /// Whether a client can write at any machine of `--join`.
     fn accepts_writes(&self) -> bool {
         let is_open = |it: &super::member::Member| {
-            it.duties.phases.published.is_set()
+            it.controllers.phases.published.is_set()
                 && it.shared().cluster.get().lineage.fence.is_none()
-                && it.duties.identity.replaced_by().is_none()
+                && it.controllers.identity.replaced_by().is_none()
         };
         !self.writable_logs().is_empty()
             && self.slots[..SIZE].iter().filter_map(|it| it.member()).any(is_open)
@@ -294,7 +294,7 @@ impl World {
         let serves = |machine: &usize| {
             let member = self.slots[*machine].member();
             let is_open = member
-                .is_some_and(|it| it.duties.phases.published.is_set() && it.engine.status().leader() != 0);
+                .is_some_and(|it| it.controllers.phases.published.is_set() && it.engine.status().leader() != 0);
             is_open && self.has_majority(*machine)
         };
         (0..SIZE).filter(serves).map(|machine| self.slots[machine].history).collect()

@@ -22,7 +22,7 @@ pub(crate) struct Headers {
 
 impl Member {
     pub(crate) fn headers(&self) -> Headers {
-        let identity = self.duties.identity.lock();
+        let identity = self.controllers.identity.lock();
         Headers {
             id: self.id,
             cluster_id: self.engine.cluster_id(),
@@ -63,7 +63,7 @@ impl Thread<'_> {
             admitted?;
             member.streams.borrow_mut().insert(sender);
         }
-        member.duties.note_received(from, now);
+        member.controllers.note_received(from, now);
         Ok(())
     }
 

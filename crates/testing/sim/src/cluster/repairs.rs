@@ -18,7 +18,7 @@ use apply::REPAIR_BLOCKED;
 use controllers::joining::{ClusterToJoin, Condition, Grant};
 use controllers::repair::RepairFiles as _;
 use controllers::repair::rejoin::{self, RejoinError};
-use controllers::{DutySettings, membership};
+use controllers::{ControllerSettings, membership};
 use raft::ConfState;
 
 use super::applicants::{Joining, Outcome, RepairCounts};
@@ -28,7 +28,7 @@ use super::event::Event;
 use super::plan::{Plan, SECOND, Time};
 use super::requests::ClientRequest;
 use super::world::World;
-use super::{duty_host, healing};
+use super::{controller_host, healing};
 use crate::Random;
 
 /// The damage that a member is given.
@@ -131,13 +131,13 @@ impl RepairDriver<'_> {
     pub(crate) fn note_damage(&mut self, machine: usize, member: u64, is_fatal: bool) {
         self.world.env.damaged.insert(machine, Damage { member, is_fatal });
         match self.world.slots[machine].member() {
-            Some(running) => running.duties.repairs.note_damage(DAMAGE.to_owned()),
+            Some(running) => running.controllers.repairs.note_damage(DAMAGE.to_owned()),
             None => self.world.env.queue.after(SECOND / 2, Event::Start(machine)),
         }
     }
 
-    fn repair_settings(&self, machine: usize) -> Option<DutySettings> {
-        Some(duty_host::settings(
+    fn repair_settings(&self, machine: usize) -> Option<ControllerSettings> {
+        Some(controller_host::settings(
             &self.world.env.plan,
             machine,
             Some(&self.world.joining.as_ref()?.name(machine)),

@@ -12,7 +12,7 @@ use super::event::Event;
 use super::member::data_dir;
 use super::plan::SECOND;
 use super::world::World;
-use super::{duty_host, healing};
+use super::{controller_host, healing};
 use crate::Random;
 
 /// Scales down and up twice.
@@ -82,7 +82,7 @@ impl World {
     pub(crate) fn confirm_removal(&mut self, machine: usize) -> Checked {
         let id = self.predecessor(machine).expect("the step needs one");
         let name = self.joining().name(machine);
-        let settings = duty_host::settings(&self.env.plan, machine, Some(&name));
+        let settings = controller_host::settings(&self.env.plan, machine, Some(&name));
         self.joins().begin_search(machine, None, async move |host| {
             Outcome::Removal(removed::is_confirmed(host, &settings, id).await)
         })

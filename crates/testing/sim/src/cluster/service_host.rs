@@ -6,7 +6,7 @@ use std::time::Duration;
 use admission::{Budget, Mode};
 use api::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
 use apply::Shared;
-use engine::{Answer, Error, RaftStatus, RequestId};
+use engine::{ProposalResult, Error, RaftStatus, RequestId};
 use futures_util::future::{LocalBoxFuture, OptionFuture};
 use raft::Proposal;
 use service::leases::{LeaseError, time_to_live_as_leader};
@@ -56,7 +56,7 @@ impl Consensus for Thread<'_> {
         &self,
         wait: Wait,
         encode: impl FnOnce(RequestId) -> Result<Proposal, Error>,
-    ) -> Result<oneshot::Receiver<Answer>, Error> {
+    ) -> Result<oneshot::Receiver<ProposalResult>, Error> {
         let (waiter, answer) = TaskWaiter::new(wait);
         self.shard().shard.propose(self, waiter, |id| {
             self.member.proposed.borrow_mut().insert(id);
@@ -70,7 +70,7 @@ impl Consensus for Thread<'_> {
     }
 
     fn next_leader(&self) -> impl Future<Output = ()> + Send {
-        Arc::clone(&self.member.leader_waiters).wait(self.member.duties.leadership.next_leader())
+        Arc::clone(&self.member.leader_waiters).wait(self.member.controllers.leadership.next_leader())
     }
 
     fn renew_at_leader(

@@ -4,7 +4,7 @@ use std::io::Cursor;
 use std::time::Duration;
 
 use apply::Failure;
-use controllers::DutyFailure;
+use controllers::ControllerFailure;
 use controllers::compaction::compactor::NextStep;
 use controllers::snapshots::SnapshotError;
 use engine::{FlushPolicy, Pause};
@@ -56,10 +56,10 @@ impl Member {
                 return Ok(());
             }
             MemberEvent::Scrub => return self.scrub(thread),
-            MemberEvent::MakeSnapshot(to, false) => self.duties.snapshots.fail(thread, to),
+            MemberEvent::MakeSnapshot(to, false) => self.controllers.snapshots.fail(thread, to),
             MemberEvent::MakeSnapshot(to, true) => {
                 let format = thread.env(|env| env.plan.snapshot_format);
-                self.duties.snapshots.take(thread, to, format, || {
+                self.controllers.snapshots.take(thread, to, format, || {
                     thread.sleep(MILLISECOND, Pause::Step);
                     true
                 })
@@ -78,7 +78,7 @@ impl Member {
             MemberEvent::SnapshotSent(to, began, arrived) => {
                 if self.transfers.borrow().get(&to.0) == Some(&began) {
                     self.transfers.borrow_mut().remove(&to.0);
-                    self.duties.snapshots.sent(thread, to, arrived);
+                    self.controllers.snapshots.sent(thread, to, arrived);
                 }
             }
             MemberEvent::SendDeferred(to) => {
@@ -86,7 +86,7 @@ impl Member {
                 return Ok(());
             }
             MemberEvent::PeerClosed(id) => {
-                self.duties.disconnect(id.0);
+                self.controllers.disconnect(id.0);
                 inbox.call(move |raft| raft.leader_gone(id));
             }
             MemberEvent::Unreachable(id) => inbox.call(move |raft| raft.report_unreachable(id)),
@@ -153,14 +153,14 @@ impl Member {
         controllers::resume(thread, false);
         thread.spawn(|thread| {
             let fail = move |failure| match failure {
-                DutyFailure::RemovedForRepair(_) => thread.after(|_| 1, MemberEvent::RestartForRepair),
-                DutyFailure::OtherCluster(reason) | DutyFailure::Untrusted(reason) => {
+                ControllerFailure::RemovedForRepair(_) => thread.after(|_| 1, MemberEvent::RestartForRepair),
+                ControllerFailure::OtherCluster(reason) | ControllerFailure::Untrusted(reason) => {
                     thread.after(|_| 1, MemberEvent::GiveWay(reason));
                 }
                 failure => thread.env(|env| env.check(Err(Violation(format!("a member fails: {failure}"))))),
             };
             Box::pin(async move {
-                clock::race(controllers::run(thread, fail), thread.member.duties.backups.serve(thread)).await;
+                clock::race(controllers::run(thread, fail), thread.member.controllers.backups.serve(thread)).await;
                 Ok(())
             })
         });
@@ -190,7 +190,7 @@ impl Member {
             entries_per_record: env.plan.snapshot_count,
             catch_up_entries: env.plan.catch_up,
         });
-        for index in self.duties.snapshots.remove_stale(thread) {
+        for index in self.controllers.snapshots.remove_stale(thread) {
             let _ = wal::Disk::remove(&self.disk, &body_path(index));
         }
         if let Some((flushed, _)) = self.flusher.borrow_mut().flush_if_due(thread, &policy, false)? {
@@ -216,7 +216,7 @@ impl Member {
 
     /// No fault but damage may look like damage to the scrub.
     fn scrub(&self, thread: &Thread<'_>) -> Done {
-        let damage = || self.duties.repairs.damage(self.engine.backend());
+        let damage = || self.controllers.repairs.damage(self.engine.backend());
         let before = damage();
         let wait = self.scrubber.borrow_mut().step(thread);
         let is_damaged = thread.env(|env| env.damaged.contains_key(&self.process_id.0));
@@ -246,7 +246,7 @@ impl Member {
             let incoming = apply::snapshot::receive_pairs(backend, &mut &*body, snapshot.into(), target)?;
             Ok(apply::snapshot::load(incoming, snapshot.meta.clone())?)
         };
-        match self.duties.snapshots.receive(thread, message, prepare, || ()) {
+        match self.controllers.snapshots.receive(thread, message, prepare, || ()) {
             Ok(()) => Ok(true),
             Err(SnapshotError::Io(error)) => Err(Halt::Stopped(error.to_string())),
             // Its disk failed. It refuses the snapshot and goes on.

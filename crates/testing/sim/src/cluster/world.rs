@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 
-use controllers::start::{Answer, Data, Directory, Flags, Step, next_step};
+use controllers::start::{StepResult, Data, Directory, Flags, Step, next_step};
 use engine::Pause;
 
 pub use run::Report;
@@ -381,7 +381,7 @@ impl World {
     }
 
     /// The next step of a machine's start.
-    pub(crate) fn next_step(&mut self, machine: usize, answer: Option<&Answer>) -> Step {
+    pub(crate) fn next_step(&mut self, machine: usize, answer: Option<&StepResult>) -> Step {
         let has_data = self.slots[machine].identity.is_some() || self.env.damaged.contains_key(&machine);
         let directory = Directory {
             data: if has_data { Data::Complete } else { Data::None },
@@ -444,7 +444,7 @@ impl World {
             }
             Ok(member) => {
                 if self.env.damaged.contains_key(&machine) {
-                    member.duties.repairs.note_damage(DAMAGE.to_owned());
+                    member.controllers.repairs.note_damage(DAMAGE.to_owned());
                 }
                 let threads = ThreadName::all(self.env.plan.shards)
                     .map(|name| SimThread::new(&member, name, tasks::perform));

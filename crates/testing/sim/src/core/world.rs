@@ -232,7 +232,7 @@ impl World {
         let member = &mut self.members[at];
         let Some(node) = &mut member.node else { return };
         add(&member.inbox);
-        node.tell(member.inbox.take(), now);
+        node.feed(member.inbox.take(), now);
         while let Some(ready) = self.members[at].node.as_mut().and_then(engine::Node::ready) {
             self.handle_ready(at, ready);
         }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use apply::{Cluster, Member};
 use backup::Origin;
-use controllers::identity::{DirectoryIds, Evidence, Identity, Probed, RECENT, Stop, Verdict, View, decide};
-use controllers::joining::Known;
+use controllers::identity::{DirectoryIds, Evidence, Identity, Probed, RECENT, Stop, IdentityDecision, View, decide};
+use controllers::joining::ClusterInfo;
 use peer::{Greeting, Refusal};
 use raft::quorum::majority;
 use testkit::Random;
@@ -74,8 +74,8 @@ impl Disk {
         View { id: self.id, cluster_id: 1, urls: &[], cluster: &self.cluster, has_leader, now }
     }
 
-    fn known(&self) -> Known {
-        Known { cluster_id: 1, members: self.cluster.members.values().cloned().collect() }
+    fn cluster_info(&self) -> ClusterInfo {
+        ClusterInfo { cluster_id: 1, members: self.cluster.members.values().cloned().collect() }
     }
 
     fn publish(&mut self, id: u64) {
@@ -288,13 +288,13 @@ impl World {
 
     fn probe(&mut self, from: usize, peer: usize, to: u64) {
         let Machine { disk: other, identity, .. } = &self.machines[peer];
-        let (known, origin, snapshot) = (other.known(), identity.origin().clone(), other.snapshot);
+        let (cluster_info, origin, snapshot) = (other.cluster_info(), identity.origin().clone(), other.snapshot);
         let has_served = other.cluster.members.values().all(Member::has_started);
         let Machine { disk, identity, has_leader, .. } = &mut self.machines[from];
         // The cluster of which the snapshots were taken has their hashes too.
         let has_same_hash = snapshot == disk.snapshot || snapshot == 0 && has_served;
         if disk.origin.state.is_some() {
-            let theirs = Probed { known: &known, origin: &origin };
+            let theirs = Probed { cluster_info: &cluster_info, origin: &origin };
             identity.learn(disk.view(*has_leader, self.now), to, theirs, has_same_hash);
         }
     }
@@ -310,8 +310,8 @@ impl World {
             controllers::identity::present(stranger.identity.directories(), to),
         );
         let evidence =
-            Evidence::Stranger { theirs: &stranger.disk.known(), has_met, responding: &[stranger.disk.id] };
-        if decide(identity, disk.view(true, self.now), evidence) != Verdict::Stop(Stop::Outdated) {
+            Evidence::UnknownPeer { theirs: &stranger.disk.cluster_info(), has_met, responding: &[stranger.disk.id] };
+        if decide(identity, disk.view(true, self.now), evidence) != IdentityDecision::Stop(Stop::Outdated) {
             return Err(format!("the old image on {peer} serves beside {from}"));
         }
         self.stops += 1;
@@ -370,7 +370,7 @@ impl World {
 
     fn judge_itself(&mut self, at: usize) -> Checked {
         let Machine { disk, identity, has_leader, .. } = &self.machines[at];
-        let Verdict::Stop(reason) = decide(identity, disk.view(*has_leader, self.now), Evidence::Refusals)
+        let IdentityDecision::Stop(reason) = decide(identity, disk.view(*has_leader, self.now), Evidence::Refusals)
         else {
             return Ok(());
         };

@@ -1,7 +1,7 @@
 //! The logs that a cluster leaves behind. Raft is a model here: elections, appends and commits happen in a random order.
 
 use api::etcdserverpb::{LeaseGrantRequest, PutRequest};
-use controllers::startup::founding_entries;
+use controllers::startup::initial_entries;
 use raft::{Entry, EntryKind, Index, Term};
 use testkit::Random;
 
@@ -55,7 +55,7 @@ impl History {
             ..apply::Member::default()
         };
         let founders = Vec::from_iter((1..=voters as u64).map(founder));
-        let first = Log { entries: founding_entries(&founders).1, committed: voters };
+        let first = Log { entries: initial_entries(&founders).1, committed: voters };
         let mut history = History {
             founders,
             voters: vec![first.clone(); voters],

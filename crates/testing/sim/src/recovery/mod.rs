@@ -16,9 +16,9 @@ mod history;
 
 use std::cell::Cell;
 
-use apply::recovery::{Facts, Surviving, Verdict, Way};
+use apply::recovery::{RecoveryFacts, Surviving, RecoveryDecision, RecoveryKind};
 use backend::Backend;
-use controllers::DutySettings;
+use controllers::ControllerSettings;
 use controllers::recovery::survivors::{Batch, Reach, Survivor, Tail, compare};
 use controllers::recovery::{apply_all, forced, keep};
 use controllers::startup::StoredMember;
@@ -117,9 +117,9 @@ struct State {
 
 /// The process that an operator recovers from.
 struct Recovery {
-    way: Way,
+    recovery_kind: RecoveryKind,
     identity: Identity,
-    settings: DutySettings,
+    settings: ControllerSettings,
     survivors: Vec<Remains>,
 }
 
@@ -159,18 +159,18 @@ impl Recovery {
         self.survivors.iter().for_each(|survivor| survivor.served.set(0));
         let ((backend, mut stored), dir) = (self.open(disk)?, data_dir(disk));
         let mut tail = Tail::of(&backend, &mut stored)?;
-        if self.way == Way::ForcedStart {
+        if self.recovery_kind == RecoveryKind::ForcedStart {
             let process = (&backend, &mut stored);
             let forced =
                 forced::force((&self.settings, &dir), process, &mut tail, &self.survivors, INCARNATION);
-            if forced.now_or_never().expect(NEVER_WAITS)?.verdict == Verdict::WouldDropWrites {
+            if forced.now_or_never().expect(NEVER_WAITS)?.verdict == RecoveryDecision::WouldDropWrites {
                 return Ok(false);
             }
             forced::raise_revision(&dir, (&backend, &mut stored))?;
             return Ok(true);
         }
-        let facts = Facts {
-            way: self.way,
+        let facts = RecoveryFacts {
+            recovery_kind: self.recovery_kind,
             surviving: Surviving::Nothing,
             is_explicit: self.settings.force_new_cluster_drop_writes,
             has_every_write: false,
@@ -178,7 +178,7 @@ impl Recovery {
         };
         let keep = |batch: Batch<'_>| keep(&backend, &mut stored, batch.entries, batch.committed);
         let compared = compare(&mut tail, &self.survivors, facts, keep).now_or_never().expect(NEVER_WAITS)?;
-        if compared.verdict == Verdict::WouldDropWrites {
+        if compared.verdict == RecoveryDecision::WouldDropWrites {
             return Ok(false);
         }
         apply_all(&backend, &mut stored.machine, &stored.log.entries)?;
@@ -189,7 +189,7 @@ impl Recovery {
     /// Runs until it is done, with power cuts in between. Returns the last disk, unless it stops.
     fn run_with_cuts(&self, mut image: Image, random: &mut Random) -> Result<Option<Disk>, Halt> {
         // `crate::replicas::promotion` interrupts promotions.
-        let cuts = if self.way == Way::ForcedStart { random.below(3_u64) } else { 0 };
+        let cuts = if self.recovery_kind == RecoveryKind::ForcedStart { random.below(3_u64) } else { 0 };
         for _ in 0..cuts {
             let disk = Disk::new(&image);
             self.run(&disk)?;
@@ -204,7 +204,7 @@ impl Recovery {
 
     fn state(&self, disk: &Disk) -> Result<State, Halt> {
         let disk = Disk::new(&disk.image());
-        let shared = if self.way == Way::ForcedStart {
+        let shared = if self.recovery_kind == RecoveryKind::ForcedStart {
             let (backend, mut stored) = self.open(&disk)?;
             apply_all(&backend, &mut stored.machine, &stored.log.entries)?;
             stored.shared
@@ -233,17 +233,17 @@ pub fn run(seed: u64) -> Result<Outcome, String> {
     let History { founders, voters: logs, old_image, truth, acknowledged } = History::new(voters, random);
     let lagging =
         |random: &mut Random| truth.prefix(truth.committed - random.below(truth.committed - voters + 1));
-    let way = if random.below(3_u64) == 0 { Way::Promotion } else { Way::ForcedStart };
-    let is_old_image = way == Way::ForcedStart && random.below(3_u64) == 0;
-    let own = match way {
-        Way::ForcedStart if is_old_image => old_image,
-        Way::ForcedStart => logs[0].clone(),
+    let recovery_kind = if random.below(3_u64) == 0 { RecoveryKind::Promotion } else { RecoveryKind::ForcedStart };
+    let is_old_image = recovery_kind == RecoveryKind::ForcedStart && random.below(3_u64) == 0;
+    let own = match recovery_kind {
+        RecoveryKind::ForcedStart if is_old_image => old_image,
+        RecoveryKind::ForcedStart => logs[0].clone(),
         _ => Some(lagging(random))
             .filter(|log| log.committed >= voters + 2)
             .unwrap_or_else(|| logs[0].prefix(voters + 2)),
     };
 
-    let mut related = Vec::from_iter(logs.into_iter().skip(usize::from(way == Way::ForcedStart)));
+    let mut related = Vec::from_iter(logs.into_iter().skip(usize::from(recovery_kind == RecoveryKind::ForcedStart)));
     related.extend([lagging(random), lagging(random)]);
     related.retain(|_| random.below(2_u64) == 0);
     let mut survivors = Vec::from_iter(related.iter().map(|log| Remains::new(log.clone(), random)));
@@ -254,7 +254,7 @@ pub fn run(seed: u64) -> Result<Outcome, String> {
         let remains = Remains { is_current: false, has_leader, ..Remains::new(foreign.clone(), random) };
         survivors.insert(random.below(survivors.len() + 1), remains);
     }
-    let has_successor = way == Way::ForcedStart && random.below(5_u64) == 0;
+    let has_successor = recovery_kind == RecoveryKind::ForcedStart && random.below(5_u64) == 0;
     if has_successor {
         let successor = if random.below(2_u64) == 0 {
             Remains { has_leader: true, ..Remains::new(truth.clone(), random) }
@@ -268,18 +268,18 @@ pub fn run(seed: u64) -> Result<Outcome, String> {
 
     let is_explicit = random.below(8_u64) == 0;
     let has_lost_entries = is_old_image && random.below(3_u64) == 0;
-    let id = if way == Way::ForcedStart { 1 } else { 9 };
+    let id = if recovery_kind == RecoveryKind::ForcedStart { 1 } else { 9 };
     let recovery = Recovery {
-        way,
+        recovery_kind,
         identity: Identity { id, cluster_id: 1, founders, name: None },
-        settings: DutySettings { force_new_cluster_drop_writes: is_explicit, ..lone_settings() },
+        settings: ControllerSettings { force_new_cluster_drop_writes: is_explicit, ..lone_settings() },
         survivors,
     };
     let failed = |halt: Halt| format!("{halt:?}");
     let image = recovery.create(&own, has_lost_entries, random).map_err(failed)?;
     let ensure = |holds: bool, what: &str| match holds {
         true => Ok(()),
-        false => Err(format!("{what}, after a {way:?} with {voters} voters")),
+        false => Err(format!("{what}, after a {recovery_kind:?} with {voters} voters")),
     };
     if has_successor && !is_explicit {
         let disk = Disk::new(&image);
@@ -311,7 +311,7 @@ pub fn run(seed: u64) -> Result<Outcome, String> {
         true => ensure(compacted == revision && revision > seen.len() as i64, "old revisions can be read")?,
         false => ensure(keys.starts_with(&seen) || !is_known, "a revision has two meanings")?,
     }
-    let was_in_every_quorum = way == Way::ForcedStart && voters <= 2 && !is_old_image && !is_explicit;
+    let was_in_every_quorum = recovery_kind == RecoveryKind::ForcedStart && voters <= 2 && !is_old_image && !is_explicit;
     ensure(!(was_in_every_quorum && is_raised), "a voter that was in every quorum has raised its revision")?;
     Ok(match is_raised {
         true if keys != own_keys => Outcome::TookWrites,

@@ -32,7 +32,7 @@ use clock::Clock as _;
 use controllers::Latch;
 use raft::{Entry, EntryKind, Index, Term};
 use replica::wire::{Call, NextPiece, Position, Request, Response};
-use replica::{Feed, Forwarded, Learned, Upstream};
+use replica::{Feed, Forwarded, LearnedPeers, Upstream};
 use testkit::Random;
 use tokio::sync::oneshot;
 
@@ -313,7 +313,7 @@ impl World {
             number,
             feed: Feed::default(),
             upstream: (number > IMPOSTOR)
-                .then(|| Upstream::new(urls, Learned::default(), MAX_LAG, Position::of(&self.entry(last)))),
+                .then(|| Upstream::new(urls, LearnedPeers::default(), MAX_LAG, Position::of(&self.entry(last)))),
             applied: Cell::new(last),
             leader: Cell::new(0),
             killed: Latch::default(),

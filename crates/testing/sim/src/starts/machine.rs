@@ -7,7 +7,7 @@ use bytes::Bytes;
 use datadir::{DataDir, FileSystem};
 use http::{Request, Response};
 use peer::client::ClientError;
-use server::{Answer, Config, DutySettings, Launcher, Opened, Simulation, StartError};
+use server::{StepResult, Config, ControllerSettings, Launcher, Opened, Simulation, StartError};
 use testkit::Random;
 
 use super::Failure;
@@ -81,11 +81,11 @@ impl Process {
     pub(super) fn config(self: &Arc<Self>) -> Config {
         let own = peers::member(1);
         Config {
-            duties: DutySettings {
+            duties: ControllerSettings {
                 initial_cluster: [(own.name.clone(), own.peer_urls.clone())].into(),
                 name: own.name,
                 peer_urls: own.peer_urls,
-                ..DutySettings::default()
+                ..ControllerSettings::default()
             },
             wal_dir: self.layout.has_wal_dir.then(|| "/simulated-wal/wal".into()),
             is_named_etcd: self.layout.is_named_etcd,
@@ -103,11 +103,11 @@ impl Process {
 struct Repairing;
 
 impl Launcher for Repairing {
-    fn repair(&mut self, config: &mut Config) -> Result<Answer, StartError> {
+    fn repair(&mut self, config: &mut Config) -> Result<StepResult, StartError> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         let granted = runtime.expect("a runtime without I/O").block_on(server::rejoin(config, Vec::new()));
         let Some(cluster) = granted.map_err(|error| StartError::Cluster(error.to_string()))? else {
-            return Ok(Answer::RepairBlocked);
+            return Ok(StepResult::RepairBlocked);
         };
         config.cluster_state = cluster.state;
         config.duties.initial_cluster = cluster.members;

@@ -392,7 +392,7 @@ impl World {
         self.grow()?;
         let look = |config| {
             let mut config = Config { peer_ports: vec![12380], ..forced(config) };
-            config.duties.peer_urls = server::DutySettings::default().peer_urls;
+            config.duties.peer_urls = server::ControllerSettings::default().peer_urls;
             config
         };
         self.start(look)?;
@@ -416,7 +416,7 @@ impl World {
             world.with_dir(|dir| {
                 dir.update(|state| {
                     state.role.handed_over = Some(7);
-                    state.distrust.is_outvoted = true;
+                    state.distrust.differs_from_majority = true;
                 })
             })?;
             world.start(following)?;
@@ -497,18 +497,18 @@ impl World {
         })
     }
 
-    fn has_second_name(&mut self) -> Result<bool, Failure> {
-        self.with_dir(|dir| Ok(dir.has_second_name()))
+    fn has_db_hard_link(&mut self) -> Result<bool, Failure> {
+        self.with_dir(|dir| Ok(dir.has_db_hard_link()))
     }
 
     fn empty(&mut self) -> Result<(), Failure> {
-        let has_second_name = self.has_second_name()?;
+        let has_db_hard_link = self.has_db_hard_link()?;
         let wal = self.machine.quietly(read_wal)?;
         self.machine.quietly(|process| {
             remove_files(process, &process.dir().snapshots())?;
             remove_files(process, process.dir().wal())
         })?;
-        if !has_second_name {
+        if !has_db_hard_link {
             self.start_is_refused(|config| config, "holds no write-ahead log")?;
             return self.machine.quietly(|process| replace_wal(process, &wal));
         }

@@ -17,7 +17,7 @@ const MAX_REQUEST: usize = 2 * 1024 * 1024;
 
 /// The settings for TLS.
 #[derive(Default)]
-pub(crate) struct Secure<'a> {
+pub(crate) struct TlsFlags<'a> {
     pub(crate) cert: &'a str,
     pub(crate) key: &'a str,
     pub(crate) cacert: &'a str,
@@ -26,10 +26,10 @@ pub(crate) struct Secure<'a> {
     pub(crate) skip_verify: bool,
 }
 
-impl<'a> Secure<'a> {
+impl<'a> TlsFlags<'a> {
     /// Reads the global flags.
-    fn of(flags: &'a Flags) -> Secure<'a> {
-        Secure {
+    fn of(flags: &'a Flags) -> TlsFlags<'a> {
+        TlsFlags {
             cert: flags.text("cert"),
             key: flags.text("key"),
             cacert: flags.text("cacert"),
@@ -39,12 +39,12 @@ impl<'a> Secure<'a> {
         }
     }
 
-    /// The TLS client, and whether endpoints without a scheme use it.
+    /// Loads the TLS files. Returns the TLS client, and whether endpoints without a scheme use TLS.
     ///
     /// # Errors
     /// A file is missing or invalid.
     pub(crate) fn read(&self) -> Result<(Tls, bool), Failure> {
-        let says = [self.cert, self.key, self.cacert, self.server_name].iter().any(|text| !text.is_empty());
+        let has_tls_flags = [self.cert, self.key, self.cacert, self.server_name].iter().any(|text| !text.is_empty());
         let file = |name: &str| (!name.is_empty()).then(|| PathBuf::from(name));
         let settings = tls::Settings {
             cert_file: file(self.cert),
@@ -63,14 +63,14 @@ impl<'a> Secure<'a> {
             "" => client,
             name => client.expecting(name.to_owned()),
         };
-        Ok((client.speaking(&tls::COMMAND_PROTOCOLS), says || !self.insecure_transport || self.skip_verify))
+        Ok((client.speaking(&tls::COMMAND_PROTOCOLS), has_tls_flags || !self.insecure_transport || self.skip_verify))
     }
 }
 
 /// Reads the global flags and the environment variables.
 ///
 /// # Errors
-/// They contradict each other, or a file is invalid.
+/// Flags and variables contradict each other, or a file is invalid.
 pub(crate) async fn read(Call { flags, path, .. }: &mut Call) -> Result<Settings, Failure> {
     let is_etcdctl = path.first().is_some_and(|root| root.name() == "etcdctl");
     environment(flags, is_etcdctl)?;
@@ -98,7 +98,7 @@ pub(crate) async fn read(Call { flags, path, .. }: &mut Call) -> Result<Settings
     };
     let (send, recv) = (flags.int("max-request-bytes"), flags.int("max-recv-bytes"));
     let (user, password) = user(flags.text("user"), flags.text("password"), "Password: ", flags)?;
-    let (tls, secure) = Secure::of(flags).read()?;
+    let (tls, secure) = TlsFlags::of(flags).read()?;
     if recv > 0 && send > recv {
         return Err(Failure::new(
             crate::base::failure::BAD_CONNECTION,
@@ -134,7 +134,7 @@ fn report(failed: &FailedAttempt<'_>) {
     log::warn("etcd-client", "retrying of unary invoker failed", &fields);
 }
 
-/// The name and the password in `--user`. Prompts for a missing password.
+/// Returns the name and the password in the value of `--user`. Prompts for a missing password.
 ///
 /// # Errors
 /// The password cannot be read.
@@ -167,11 +167,11 @@ fn variable(name: &str) -> String {
 /// Sets flags that are not on the command line from environment variables.
 ///
 /// # Errors
-/// `etcdctl` has a flag in both places, which etcd's refuses too.
+/// The program is `etcdctl`, and a flag is set both on the command line and in the environment. etcd's etcdctl refuses that too.
 pub(crate) fn environment(flags: &mut Flags, is_etcdctl: bool) -> Result<(), Failure> {
     let known: Vec<_> =
         flags.known().iter().copied().filter(|flag| crate::base::flags::is_inherited(flag)).collect();
-    let is_bound = flags.known().iter().any(|flag| flag.name == "cluster" && !flag.is_switch())
+    let names_cluster = flags.known().iter().any(|flag| flag.name == "cluster" && !flag.is_switch())
         && flags.is_given("cluster")
         && flags.is_given("endpoints");
     let replaces_login = flags.is_given("user")
@@ -183,8 +183,8 @@ pub(crate) fn environment(flags: &mut Flags, is_etcdctl: bool) -> Result<(), Fai
             continue;
         }
         match known.iter().find(|flag| variable(flag.name) == name) {
-            // A printed command names its cluster, and must work in any shell.
-            Some(flag) if is_bound && flag.name == "discovery-srv" => {}
+            // `--cluster` and `--endpoints` name the cluster, as in a printed command. That must work in any shell, so the variable is ignored.
+            Some(flag) if names_cluster && flag.name == "discovery-srv" => {}
             Some(flag) if !is_etcdctl && flags.is_given(flag.name) => {}
             Some(flag) if flags.is_given(flag.name) => {
                 let message = "conflicting environment variable is shadowed by corresponding command-line flag \
@@ -192,7 +192,7 @@ pub(crate) fn environment(flags: &mut Flags, is_etcdctl: bool) -> Result<(), Fai
                 log::write("fatal", "", message, &[("environment-variable", Field::Text(name))]);
                 return Err(Failure::reported(ERROR));
             }
-            // It belongs to the user of the variable.
+            // `--user` names another user than ETCDCTL_USER, so the password in the environment is not this user's.
             Some(flag) if replaces_login && flag.name == "password" => {}
             Some(flag) => {
                 if let Err(message) = flags.set(flag, &value) {
@@ -213,13 +213,13 @@ pub(crate) fn environment(flags: &mut Flags, is_etcdctl: bool) -> Result<(), Fai
     Ok(())
 }
 
-/// An endpoint without the user and the password in its URL. No connection uses them, and commands print their endpoints.
+/// Removes the user and the password from an endpoint's URL. No connection uses them, and commands print their endpoints.
 pub(crate) fn without_login(endpoint: &str) -> String {
     let (scheme, rest) = endpoint.split_at(endpoint.find("://").map_or(0, |at| at + 3));
     let is_socket = ["unix:", "unixs:"].iter().any(|start| endpoint.trim_start().starts_with(start));
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| port.trim().parse::<u16>().is_ok());
-    // An authority without a port has ended early, at a character of the password that is not percent-encoded.
+    // If the URL's host part has no port, it was cut short at a `/`, `?` or `#` in the password, so the whole rest is searched.
     match if has_port { authority } else { rest }.rfind('@') {
         Some(at) if !is_socket => format!("{scheme}{}", &rest[at + 1..]),
         _ => endpoint.to_owned(),
@@ -250,7 +250,7 @@ async fn endpoints(flags: &Flags) -> Result<Vec<String>, Failure> {
 
 #[cfg(test)]
 #[test]
-fn an_endpoint_loses_its_login_and_nothing_else() {
+fn only_the_login_is_removed_from_an_endpoint() {
     for place in ["a:1", "[::1]:2379", "a:1/path"] {
         for scheme in ["", "https://"] {
             for login in ["", "ann@", "ann:secret@", "ann:se/cr?et@", "ann@b:se@cret@"] {
@@ -265,6 +265,6 @@ fn an_endpoint_loses_its_login_and_nothing_else() {
 
 #[cfg(test)]
 #[test]
-fn the_claimed_version_is_that_of_the_api() {
+fn the_client_version_matches_the_api_version() {
     assert!(api::ETCD_VERSION.starts_with(&format!("{}.", client::VERSION)));
 }

@@ -9,61 +9,61 @@ use api::mvccpb::KeyValue;
 use go_compat::quote;
 
 use super::Printer;
-use super::answer::{Health, Printable};
+use super::printable::{Health, Printable};
 use crate::base::client::watch::Notice;
 
 /// Prints a response; None if etcdctl does not support it.
-pub(super) fn show(answer: &Printable<'_>, hex: bool, out: &mut Printer) -> Option<()> {
+pub(super) fn show(response: &Printable<'_>, hex: bool, out: &mut Printer) -> Option<()> {
     let mut page = Page { out, hex };
-    match answer {
-        Printable::Get(answer) => page.get(answer),
-        Printable::Put(answer) => page.put(answer),
-        Printable::Del(answer) => page.del(answer),
-        Printable::Txn(answer) => page.txn(answer),
+    match response {
+        Printable::Get(response) => page.get(response),
+        Printable::Put(response) => page.put(response),
+        Printable::Del(response) => page.del(response),
+        Printable::Txn(response) => page.txn(response),
         Printable::Watch(notice) => page.watch(notice),
-        Printable::Grant(answer) => {
-            page.header(&answer.header);
-            page.lease(answer.id);
-            page.line("TTL", answer.ttl);
+        Printable::Grant(response) => {
+            page.header(&response.header);
+            page.lease(response.id);
+            page.line("TTL", response.ttl);
         }
-        Printable::KeepAlive(answer) => {
-            page.header(&answer.header);
-            page.lease(answer.id);
-            page.line("TTL", answer.ttl);
+        Printable::KeepAlive(response) => {
+            page.header(&response.header);
+            page.lease(response.id);
+            page.line("TTL", response.ttl);
         }
-        Printable::Revoke(_, answer) => page.header(&answer.header),
-        Printable::TimeToLive(answer, _) => {
-            page.header(&answer.header);
-            page.lease(answer.id);
-            page.line("TTL", answer.ttl);
-            page.line("GrantedTTL", answer.granted_ttl);
-            answer.keys.iter().for_each(|key| page.line("Key", quote(key)));
+        Printable::Revoke(_, response) => page.header(&response.header),
+        Printable::TimeToLive(response, _) => {
+            page.header(&response.header);
+            page.lease(response.id);
+            page.line("TTL", response.ttl);
+            page.line("GrantedTTL", response.granted_ttl);
+            response.keys.iter().for_each(|key| page.line("Key", quote(key)));
         }
-        Printable::Leases(answer) => {
-            page.header(&answer.header);
-            answer.leases.iter().for_each(|lease| page.lease(lease.id));
+        Printable::Leases(response) => {
+            page.header(&response.header);
+            response.leases.iter().for_each(|lease| page.lease(lease.id));
         }
-        Printable::MemberList(answer) => page.members(answer),
+        Printable::MemberList(response) => page.members(response),
         Printable::Health(all) => page.health(all),
         Printable::Status(all) => page.statuses(all),
         Printable::HashKv(all) => page.hashes(all),
-        Printable::Alarm(answer) => page.alarms(answer),
-        Printable::RoleGet(_, answer) => page.role(answer),
-        Printable::RoleList(answer) => {
-            page.header(&answer.header);
+        Printable::Alarm(response) => page.alarms(response),
+        Printable::RoleGet(_, response) => page.role(response),
+        Printable::RoleList(response) => {
+            page.header(&response.header);
             let roles: String =
-                answer.roles.iter().map(|role| format!(" {}", quote(role.as_bytes()))).collect();
+                response.roles.iter().map(|role| format!(" {}", quote(role.as_bytes()))).collect();
             writeln!(page.out, "\"Roles\" :{roles}");
         }
-        Printable::RoleAdd(_, answer) => page.header(&answer.header),
-        Printable::RoleDelete(_, answer) => page.header(&answer.header),
-        Printable::RoleGrant(_, answer) => page.header(&answer.header),
-        Printable::RoleRevoke(_, _, _, answer) => page.header(&answer.header),
-        Printable::UserAdd(_, answer) => page.header(&answer.header),
-        Printable::UserPassword(answer) => page.header(&answer.header),
-        Printable::UserGrant(_, _, answer) => page.header(&answer.header),
-        Printable::UserRevoke(_, _, answer) => page.header(&answer.header),
-        Printable::UserDelete(_, answer) => page.header(&answer.header),
+        Printable::RoleAdd(_, response) => page.header(&response.header),
+        Printable::RoleDelete(_, response) => page.header(&response.header),
+        Printable::RoleGrant(_, response) => page.header(&response.header),
+        Printable::RoleRevoke(_, _, _, response) => page.header(&response.header),
+        Printable::UserAdd(_, response) => page.header(&response.header),
+        Printable::UserPassword(response) => page.header(&response.header),
+        Printable::UserGrant(_, _, response) => page.header(&response.header),
+        Printable::UserRevoke(_, _, response) => page.header(&response.header),
+        Printable::UserDelete(_, response) => page.header(&response.header),
         Printable::MemberAdd(_)
         | Printable::MemberRemove(..)
         | Printable::MemberUpdate(..)
@@ -91,7 +91,7 @@ impl Page<'_> {
         self.line(name, quote(value.as_bytes()));
     }
 
-    /// A blank line between rows.
+    /// Prints the blank line that separates two rows.
     fn end(&mut self) {
         self.out.end_line();
     }
@@ -130,35 +130,35 @@ impl Page<'_> {
         out.end_line();
     }
 
-    fn get(&mut self, answer: &RangeResponse) {
-        self.header(&answer.header);
-        answer.kvs.iter().for_each(|kv| self.key("", kv));
-        self.line("More", answer.more);
-        self.line("Count", answer.count);
+    fn get(&mut self, response: &RangeResponse) {
+        self.header(&response.header);
+        response.kvs.iter().for_each(|kv| self.key("", kv));
+        self.line("More", response.more);
+        self.line("Count", response.count);
     }
 
-    fn put(&mut self, answer: &PutResponse) {
-        self.header(&answer.header);
-        if let Some(before) = &answer.prev_kv {
+    fn put(&mut self, response: &PutResponse) {
+        self.header(&response.header);
+        if let Some(before) = &response.prev_kv {
             self.key("Prev", before);
         }
     }
 
-    fn del(&mut self, answer: &DeleteRangeResponse) {
-        self.header(&answer.header);
-        self.line("Deleted", answer.deleted);
-        answer.prev_kvs.iter().for_each(|kv| self.key("Prev", kv));
+    fn del(&mut self, response: &DeleteRangeResponse) {
+        self.header(&response.header);
+        self.line("Deleted", response.deleted);
+        response.prev_kvs.iter().for_each(|kv| self.key("Prev", kv));
     }
 
-    fn txn(&mut self, answer: &TxnResponse) {
-        self.header(&answer.header);
-        self.line("Succeeded", answer.succeeded);
-        for response in &answer.responses {
+    fn txn(&mut self, response: &TxnResponse) {
+        self.header(&response.header);
+        self.line("Succeeded", response.succeeded);
+        for response in &response.responses {
             match &response.response {
-                Some(Response::ResponseRange(answer)) => self.get(answer),
-                Some(Response::ResponsePut(answer)) => self.put(answer),
-                Some(Response::ResponseDeleteRange(answer)) => self.del(answer),
-                Some(Response::ResponseTxn(answer)) => self.txn(answer),
+                Some(Response::ResponseRange(response)) => self.get(response),
+                Some(Response::ResponsePut(response)) => self.put(response),
+                Some(Response::ResponseDeleteRange(response)) => self.del(response),
+                Some(Response::ResponseTxn(response)) => self.txn(response),
                 None => self.line("Unknown", "\"<nil>\""),
             }
         }
@@ -175,9 +175,9 @@ impl Page<'_> {
         }
     }
 
-    fn members(&mut self, answer: &MemberListResponse) {
-        self.header(&answer.header);
-        for member in &answer.members {
+    fn members(&mut self, response: &MemberListResponse) {
+        self.header(&response.header);
+        for member in &response.members {
             self.id("ID", member.id);
             self.quoted("Name", &member.name);
             member.peer_ur_ls.iter().for_each(|url| self.quoted("PeerURL", url));
@@ -228,9 +228,9 @@ impl Page<'_> {
         }
     }
 
-    fn alarms(&mut self, answer: &AlarmResponse) {
-        self.header(&answer.header);
-        for alarm in &answer.alarms {
+    fn alarms(&mut self, response: &AlarmResponse) {
+        self.header(&response.header);
+        for alarm in &response.alarms {
             self.id("MemberID", alarm.member_id);
             let kind = AlarmType::try_from(alarm.alarm);
             self.line("AlarmType", kind.map_or(alarm.alarm.to_string(), |kind| kind.as_str_name().into()));
@@ -238,9 +238,9 @@ impl Page<'_> {
         }
     }
 
-    fn role(&mut self, answer: &AuthRoleGetResponse) {
-        self.header(&answer.header);
-        for permission in &answer.perm {
+    fn role(&mut self, response: &AuthRoleGetResponse) {
+        self.header(&response.header);
+        for permission in &response.perm {
             // etcdctl prints two blanks here.
             self.line("PermType", format_args!(" {}", permission.perm_type().as_str_name()));
             self.line("Key", quote(&permission.key));

@@ -10,51 +10,51 @@ use go_compat::json_string;
 use prost::Message;
 use protojson::{Kind, Object, Style};
 
-use super::answer::Printable;
+use super::printable::Printable;
 use super::{Pieces, Printer};
 use crate::base::client::watch::Notice;
 
 const ENCODED: &str = "the message was encoded here, and has this type";
 
 /// Prints a response, with a newline.
-pub(super) fn show(answer: &Printable<'_>, hex: bool, out: &mut Printer) {
-    print(answer, hex, out);
+pub(super) fn show(response: &Printable<'_>, hex: bool, out: &mut Printer) {
+    print(response, hex, out);
     out.end_line();
 }
 
-fn print(answer: &Printable<'_>, hex: bool, out: &mut Printer) {
-    let text = match answer {
-        Printable::Get(answer) => return range(answer, out),
-        Printable::Put(answer) => message("etcdserverpb.PutResponse", *answer),
-        Printable::Del(answer) => return deletion(answer, out),
-        Printable::Txn(answer) => return txn(answer, out),
+fn print(response: &Printable<'_>, hex: bool, out: &mut Printer) {
+    let text = match response {
+        Printable::Get(response) => return range(response, out),
+        Printable::Put(response) => message("etcdserverpb.PutResponse", *response),
+        Printable::Del(response) => return deletion(response, out),
+        Printable::Txn(response) => return txn(response, out),
         Printable::Watch(notice) => return watch(notice, out),
-        Printable::Grant(answer) => {
-            let (id, ttl, error) = (answer.id, answer.ttl, json_string(&answer.error));
-            with_header(&answer.header, &format!("\"ID\":{id},\"TTL\":{ttl},\"Error\":{error}"))
+        Printable::Grant(response) => {
+            let (id, ttl, error) = (response.id, response.ttl, json_string(&response.error));
+            with_header(&response.header, &format!("\"ID\":{id},\"TTL\":{ttl},\"Error\":{error}"))
         }
-        Printable::Revoke(_, answer) => message("etcdserverpb.LeaseRevokeResponse", *answer),
-        Printable::KeepAlive(answer) => {
-            with_header(&answer.header, &format!("\"ID\":{},\"TTL\":{}", answer.id, answer.ttl))
+        Printable::Revoke(_, response) => message("etcdserverpb.LeaseRevokeResponse", *response),
+        Printable::KeepAlive(response) => {
+            with_header(&response.header, &format!("\"ID\":{},\"TTL\":{}", response.id, response.ttl))
         }
-        Printable::TimeToLive(answer, _) => {
+        Printable::TimeToLive(response, _) => {
             let keys: Vec<String> =
-                answer.keys.iter().map(|key| format!("\"{}\"", STANDARD.encode(key))).collect();
+                response.keys.iter().map(|key| format!("\"{}\"", STANDARD.encode(key))).collect();
             let keys = if keys.is_empty() { "null".to_owned() } else { format!("[{}]", keys.join(",")) };
-            let (id, ttl, granted) = (answer.id, answer.ttl, answer.granted_ttl);
+            let (id, ttl, granted) = (response.id, response.ttl, response.granted_ttl);
             let fields = format!("\"id\":{id},\"ttl\":{ttl},\"granted-ttl\":{granted},\"keys\":{keys}");
-            with_header(&answer.header, &fields)
+            with_header(&response.header, &fields)
         }
-        Printable::Leases(answer) => {
+        Printable::Leases(response) => {
             let leases: Vec<String> =
-                answer.leases.iter().map(|lease| format!("{{\"id\":{}}}", lease.id)).collect();
-            with_header(&answer.header, &format!("\"leases\":[{}]", leases.join(",")))
+                response.leases.iter().map(|lease| format!("{{\"id\":{}}}", lease.id)).collect();
+            with_header(&response.header, &format!("\"leases\":[{}]", leases.join(",")))
         }
-        Printable::MemberAdd(answer) => members("etcdserverpb.MemberAddResponse", *answer, hex),
-        Printable::MemberRemove(_, answer) => members("etcdserverpb.MemberRemoveResponse", *answer, hex),
-        Printable::MemberUpdate(_, answer) => members("etcdserverpb.MemberUpdateResponse", *answer, hex),
-        Printable::MemberPromote(_, answer) => members("etcdserverpb.MemberPromoteResponse", *answer, hex),
-        Printable::MemberList(answer) => members("etcdserverpb.MemberListResponse", *answer, hex),
+        Printable::MemberAdd(response) => members("etcdserverpb.MemberAddResponse", *response, hex),
+        Printable::MemberRemove(_, response) => members("etcdserverpb.MemberRemoveResponse", *response, hex),
+        Printable::MemberUpdate(_, response) => members("etcdserverpb.MemberUpdateResponse", *response, hex),
+        Printable::MemberPromote(_, response) => members("etcdserverpb.MemberPromoteResponse", *response, hex),
+        Printable::MemberList(response) => members("etcdserverpb.MemberListResponse", *response, hex),
         Printable::Health(all) => list(all.iter().map(|one| {
             let error = match one.error.as_str() {
                 "" => String::new(),
@@ -71,25 +71,25 @@ fn print(answer: &Printable<'_>, hex: bool, out: &mut Printer) {
             let hash = message("etcdserverpb.HashKVResponse", hash);
             format!("{{\"Endpoint\":{},\"HashKV\":{hash}}}", json_string(endpoint))
         })),
-        Printable::MoveLeader(_, _, answer) => message("etcdserverpb.MoveLeaderResponse", *answer),
-        Printable::Downgrade(_, answer) => message("etcdserverpb.DowngradeResponse", *answer),
-        Printable::Alarm(answer) => message("etcdserverpb.AlarmResponse", *answer),
-        Printable::RoleAdd(_, answer) => message("etcdserverpb.AuthRoleAddResponse", *answer),
-        Printable::RoleGet(_, answer) => message("etcdserverpb.AuthRoleGetResponse", *answer),
-        Printable::RoleDelete(_, answer) => message("etcdserverpb.AuthRoleDeleteResponse", *answer),
-        Printable::RoleList(answer) => message("etcdserverpb.AuthRoleListResponse", *answer),
-        Printable::RoleGrant(_, answer) => message("etcdserverpb.AuthRoleGrantPermissionResponse", *answer),
-        Printable::RoleRevoke(_, _, _, answer) => {
-            message("etcdserverpb.AuthRoleRevokePermissionResponse", *answer)
+        Printable::MoveLeader(_, _, response) => message("etcdserverpb.MoveLeaderResponse", *response),
+        Printable::Downgrade(_, response) => message("etcdserverpb.DowngradeResponse", *response),
+        Printable::Alarm(response) => message("etcdserverpb.AlarmResponse", *response),
+        Printable::RoleAdd(_, response) => message("etcdserverpb.AuthRoleAddResponse", *response),
+        Printable::RoleGet(_, response) => message("etcdserverpb.AuthRoleGetResponse", *response),
+        Printable::RoleDelete(_, response) => message("etcdserverpb.AuthRoleDeleteResponse", *response),
+        Printable::RoleList(response) => message("etcdserverpb.AuthRoleListResponse", *response),
+        Printable::RoleGrant(_, response) => message("etcdserverpb.AuthRoleGrantPermissionResponse", *response),
+        Printable::RoleRevoke(_, _, _, response) => {
+            message("etcdserverpb.AuthRoleRevokePermissionResponse", *response)
         }
-        Printable::UserAdd(_, answer) => message("etcdserverpb.AuthUserAddResponse", *answer),
-        Printable::UserGet(_, answer) => message("etcdserverpb.AuthUserGetResponse", *answer),
-        Printable::UserList(answer) => message("etcdserverpb.AuthUserListResponse", *answer),
-        Printable::UserPassword(answer) => message("etcdserverpb.AuthUserChangePasswordResponse", *answer),
-        Printable::UserGrant(_, _, answer) => message("etcdserverpb.AuthUserGrantRoleResponse", *answer),
-        Printable::UserRevoke(_, _, answer) => message("etcdserverpb.AuthUserRevokeRoleResponse", *answer),
-        Printable::UserDelete(_, answer) => message("etcdserverpb.AuthUserDeleteResponse", *answer),
-        Printable::AuthStatus(answer) => message("etcdserverpb.AuthStatusResponse", *answer),
+        Printable::UserAdd(_, response) => message("etcdserverpb.AuthUserAddResponse", *response),
+        Printable::UserGet(_, response) => message("etcdserverpb.AuthUserGetResponse", *response),
+        Printable::UserList(response) => message("etcdserverpb.AuthUserListResponse", *response),
+        Printable::UserPassword(response) => message("etcdserverpb.AuthUserChangePasswordResponse", *response),
+        Printable::UserGrant(_, _, response) => message("etcdserverpb.AuthUserGrantRoleResponse", *response),
+        Printable::UserRevoke(_, _, response) => message("etcdserverpb.AuthUserRevokeRoleResponse", *response),
+        Printable::UserDelete(_, response) => message("etcdserverpb.AuthUserDeleteResponse", *response),
+        Printable::AuthStatus(response) => message("etcdserverpb.AuthStatusResponse", *response),
     };
     out.text(&text);
 }
@@ -103,7 +103,7 @@ fn header(header: &ResponseHeader) -> String {
     message("etcdserverpb.ResponseHeader", header)
 }
 
-/// An object with the fields of the header and others.
+/// Formats a JSON object that has the fields of the header, followed by the already formatted `fields`.
 fn with_header(header: &Option<ResponseHeader>, fields: &str) -> String {
     let header = self::header(&header.unwrap_or_default());
     match header.trim_start_matches('{').trim_end_matches('}') {
@@ -112,12 +112,12 @@ fn with_header(header: &Option<ResponseHeader>, fields: &str) -> String {
     }
 }
 
-fn range(answer: &RangeResponse, out: &mut Printer) {
-    in_pieces("etcdserverpb.RangeResponse", Pieces::of_range(answer), out);
+fn range(response: &RangeResponse, out: &mut Printer) {
+    in_pieces("etcdserverpb.RangeResponse", Pieces::of_range(response), out);
 }
 
-fn deletion(answer: &DeleteRangeResponse, out: &mut Printer) {
-    in_pieces("etcdserverpb.DeleteRangeResponse", Pieces::of_deletion(answer), out);
+fn deletion(response: &DeleteRangeResponse, out: &mut Printer) {
+    in_pieces("etcdserverpb.DeleteRangeResponse", Pieces::of_deletion(response), out);
 }
 
 fn in_pieces(name: &str, pieces: Pieces<'_>, out: &mut Printer) {
@@ -143,38 +143,38 @@ fn watch(notice: &Notice, out: &mut Printer) {
     write!(out, ",\"Canceled\":{},\"Created\":false,\"CancelReason\":{reason}}}", notice.canceled);
 }
 
-fn txn(answer: &TxnResponse, out: &mut Printer) {
+fn txn(response: &TxnResponse, out: &mut Printer) {
     let mut fields = Vec::new();
-    fields.extend(answer.header.as_ref().map(|header| format!("\"header\":{}", self::header(header))));
-    fields.extend(answer.succeeded.then(|| "\"succeeded\":true".to_owned()));
-    fields.extend((!answer.responses.is_empty()).then(|| "\"responses\":[".to_owned()));
+    fields.extend(response.header.as_ref().map(|header| format!("\"header\":{}", self::header(header))));
+    fields.extend(response.succeeded.then(|| "\"succeeded\":true".to_owned()));
+    fields.extend((!response.responses.is_empty()).then(|| "\"responses\":[".to_owned()));
     out.text("{").text(&fields.join(","));
-    for (at, response) in answer.responses.iter().enumerate() {
+    for (at, response) in response.responses.iter().enumerate() {
         out.text(if at == 0 { "" } else { "," }).text("{\"Response\":{");
         match &response.response {
-            Some(Response::ResponseRange(answer)) => range(answer, out.text("\"response_range\":")),
-            Some(Response::ResponsePut(answer)) => {
-                Json::of("etcdserverpb.PutResponse").write(answer, &mut out.text("\"response_put\":").buffer);
+            Some(Response::ResponseRange(response)) => range(response, out.text("\"response_range\":")),
+            Some(Response::ResponsePut(response)) => {
+                Json::of("etcdserverpb.PutResponse").write(response, &mut out.text("\"response_put\":").buffer);
             }
-            Some(Response::ResponseDeleteRange(answer)) => {
-                deletion(answer, out.text("\"response_delete_range\":"))
+            Some(Response::ResponseDeleteRange(response)) => {
+                deletion(response, out.text("\"response_delete_range\":"))
             }
-            Some(Response::ResponseTxn(answer)) => txn(answer, out.text("\"response_txn\":")),
+            Some(Response::ResponseTxn(response)) => txn(response, out.text("\"response_txn\":")),
             None => {}
         }
         out.text("}}").end_record();
     }
-    out.text(if answer.responses.is_empty() { "}" } else { "]}" });
+    out.text(if response.responses.is_empty() { "}" } else { "]}" });
 }
 
-/// Formats a message. With `hex`, ids are hexadecimal strings.
-fn members<M: Message>(name: &str, answer: &M, hex: bool) -> String {
+/// Formats a message whose type has the full protobuf name `name`. With `hex`, member and cluster IDs are hexadecimal strings.
+fn members<M: Message>(name: &str, response: &M, hex: bool) -> String {
     let (style, mut text) = (if hex { Style::GoWithHexIds } else { Style::Go }, Vec::new());
-    Json { style, ..Json::of(name) }.write(answer, &mut text);
+    Json { style, ..Json::of(name) }.write(response, &mut text);
     String::from_utf8(text).expect("JSON is UTF-8")
 }
 
-/// Formats a message with this full name.
+/// Formats a message whose type has the full protobuf name `name`.
 pub(crate) fn message<M: Message>(name: &str, message: &M) -> String {
     members(name, message, false)
 }
@@ -187,7 +187,7 @@ pub(crate) struct Json {
 }
 
 impl Json {
-    /// For the type with this full name.
+    /// Creates a writer for the message type with the full protobuf name `name`.
     pub(crate) fn of(name: &str) -> Json {
         Json { kind: Kind::named(name), style: Style::Go, encoded: Vec::with_capacity(256) }
     }

@@ -1,18 +1,18 @@
-//! Standard output in large writes.
+//! Buffers standard output, so that it is written in large blocks.
 
 use std::io::Write as _;
 
 use crate::base::failure::Failure;
 
-/// The bytes from which the buffer is written. More would leave the processor's cache.
+/// The buffer is written once it has this many bytes. A larger buffer would not fit into the processor's cache.
 const FULL: usize = 128 << 10;
 
-/// Collects records, and writes them when there are enough. A terminal escapes each write by itself, so no record is split.
+/// Collects records, such as lines, and writes them when the buffer is full. Output to a terminal is escaped write by write, so a record is never split between writes.
 #[must_use]
 pub(crate) struct Printer {
     /// What is not written yet.
     pub(crate) buffer: Vec<u8>,
-    /// After a failure, nothing more is written.
+    /// The result of the last write. After a failure, nothing more is written.
     result: Result<(), Failure>,
 }
 
@@ -40,9 +40,9 @@ impl Printer {
         self.text("\"")
     }
 
-    /// For `write!`.
+    /// Lets `write!` append to the buffer.
     pub(crate) fn write_fmt(&mut self, text: std::fmt::Arguments<'_>) {
-        // A vector accepts all bytes.
+        // Writing to a `Vec` cannot fail.
         let _ = self.buffer.write_fmt(text);
     }
 
@@ -51,17 +51,17 @@ impl Printer {
         self.text("\n").end_record();
     }
 
-    /// Marks a place at which the output may be divided.
+    /// Ends a record, and writes the buffer if it is full.
     pub(crate) fn end_record(&mut self) {
         if self.buffer.len() >= FULL {
             self.write();
         }
     }
 
-    /// Writes the rest.
+    /// Writes what is left in the buffer.
     ///
     /// # Errors
-    /// Those of [`super::bytes`], also from an earlier write.
+    /// The errors of [`super::bytes`], also from an earlier write.
     pub(crate) fn flush(&mut self) -> Result<(), Failure> {
         self.write();
         self.result.clone()

@@ -10,17 +10,17 @@ use api::etcdserverpb::{
 use api::key_range::prefix_end;
 use api::mvccpb::KeyValue;
 
-use super::answer::Printable;
+use super::printable::Printable;
 use super::{Printer, table};
 
 /// Prints a response. Errors of endpoints go to standard error.
-pub(super) fn show(answer: &Printable<'_>, hex: bool, value_only: bool, out: &mut Printer) {
+pub(super) fn show(response: &Printable<'_>, hex: bool, value_only: bool, out: &mut Printer) {
     let mut page = Page { out, hex, value_only };
-    match answer {
-        Printable::Get(answer) => page.get(answer),
-        Printable::Put(answer) => page.put(answer),
-        Printable::Del(answer) => page.del(answer),
-        Printable::Txn(answer) => page.txn(answer),
+    match response {
+        Printable::Get(response) => page.get(response),
+        Printable::Put(response) => page.put(response),
+        Printable::Del(response) => page.del(response),
+        Printable::Txn(response) => page.txn(response),
         Printable::Watch(notice) => {
             for event in &notice.events {
                 page.line(event.r#type().as_str_name());
@@ -28,28 +28,28 @@ pub(super) fn show(answer: &Printable<'_>, hex: bool, value_only: bool, out: &mu
                 page.key(event.kv.as_ref().unwrap_or(&KeyValue::default()));
             }
         }
-        Printable::Grant(answer) => {
-            page.line(&format!("lease {:016x} granted with TTL({}s)", answer.id, answer.ttl));
+        Printable::Grant(response) => {
+            page.line(&format!("lease {:016x} granted with TTL({}s)", response.id, response.ttl));
         }
         Printable::Revoke(id, _) => page.line(&format!("lease {id:016x} revoked")),
-        Printable::KeepAlive(answer) => {
-            page.line(&format!("lease {:016x} keepalived with TTL({})", answer.id, answer.ttl));
+        Printable::KeepAlive(response) => {
+            page.line(&format!("lease {:016x} keepalived with TTL({})", response.id, response.ttl));
         }
-        Printable::TimeToLive(answer, keys) => page.time_to_live(answer, *keys),
-        Printable::Leases(answer) => {
-            page.line(&format!("found {} leases", answer.leases.len()));
-            answer.leases.iter().for_each(|lease| page.line(&format!("{:016x}", lease.id)));
+        Printable::TimeToLive(response, keys) => page.time_to_live(response, *keys),
+        Printable::Leases(response) => {
+            page.line(&format!("found {} leases", response.leases.len()));
+            response.leases.iter().for_each(|lease| page.line(&format!("{:016x}", lease.id)));
         }
-        Printable::MemberAdd(answer) => {
-            let member = answer.member.clone().unwrap_or_default();
+        Printable::MemberAdd(response) => {
+            let member = response.member.clone().unwrap_or_default();
             let learner = if member.is_learner { "as learner " } else { "" };
-            let cluster = answer.header.as_ref().map_or(0, |header| header.cluster_id);
+            let cluster = response.header.as_ref().map_or(0, |header| header.cluster_id);
             page.line(&format!("Member {:16x} added {learner}to cluster {cluster:16x}", member.id));
         }
-        Printable::MemberRemove(id, answer) => page.member(*id, "removed from", &answer.header),
-        Printable::MemberUpdate(id, answer) => page.member(*id, "updated in", &answer.header),
-        Printable::MemberPromote(id, answer) => page.member(*id, "promoted in", &answer.header),
-        Printable::MemberList(answer) => page.rows(&table::members(answer)),
+        Printable::MemberRemove(id, response) => page.member(*id, "removed from", &response.header),
+        Printable::MemberUpdate(id, response) => page.member(*id, "updated in", &response.header),
+        Printable::MemberPromote(id, response) => page.member(*id, "promoted in", &response.header),
+        Printable::MemberList(response) => page.rows(&table::members(response)),
         Printable::Health(all) => {
             for one in *all {
                 if one.error.is_empty() {
@@ -67,14 +67,14 @@ pub(super) fn show(answer: &Printable<'_>, hex: bool, value_only: bool, out: &mu
         Printable::MoveLeader(from, to, _) => {
             page.line(&format!("Leadership transferred from {from:x} to {to:x}"));
         }
-        Printable::Downgrade(what, answer) => {
-            page.line(&format!("Downgrade {what} success, cluster version {}", answer.version));
+        Printable::Downgrade(what, response) => {
+            page.line(&format!("Downgrade {what} success, cluster version {}", response.version));
         }
-        Printable::Alarm(answer) => answer.alarms.iter().for_each(|alarm| page.line(&self::alarm(alarm))),
+        Printable::Alarm(response) => response.alarms.iter().for_each(|alarm| page.line(&self::alarm(alarm))),
         Printable::RoleAdd(role, _) => page.line(&format!("Role {role} created")),
-        Printable::RoleGet(role, answer) => page.role(role, answer),
+        Printable::RoleGet(role, response) => page.role(role, response),
         Printable::RoleDelete(role, _) => page.line(&format!("Role {role} deleted")),
-        Printable::RoleList(answer) => answer.roles.iter().for_each(|role| page.line(role)),
+        Printable::RoleList(response) => response.roles.iter().for_each(|role| page.line(role)),
         Printable::RoleGrant(role, _) => page.line(&format!("Role {role} updated")),
         Printable::RoleRevoke(role, key, end, _) => {
             page.text("Permission of ");
@@ -91,25 +91,25 @@ pub(super) fn show(answer: &Printable<'_>, hex: bool, value_only: bool, out: &mu
             page.line(&format!(" is revoked from role {role}"));
         }
         Printable::UserAdd(user, _) => page.line(&format!("User {user} created")),
-        Printable::UserGet(user, answer) => {
-            let roles: String = answer.roles.iter().map(|role| format!(" {role}")).collect();
+        Printable::UserGet(user, response) => {
+            let roles: String = response.roles.iter().map(|role| format!(" {role}")).collect();
             page.line(&format!("User: {user}\nRoles:{roles}"));
         }
-        Printable::UserList(answer) => answer.users.iter().for_each(|user| page.line(user)),
+        Printable::UserList(response) => response.users.iter().for_each(|user| page.line(user)),
         Printable::UserPassword(_) => page.line("Password updated"),
         Printable::UserGrant(user, role, _) => page.line(&format!("Role {role} is granted to user {user}")),
         Printable::UserRevoke(user, role, _) => {
             page.line(&format!("Role {role} is revoked from user {user}"))
         }
         Printable::UserDelete(user, _) => page.line(&format!("User {user} deleted")),
-        Printable::AuthStatus(answer) => page.line(&format!(
+        Printable::AuthStatus(response) => page.line(&format!(
             "Authentication Status: {}\nAuthRevision: {}",
-            answer.enabled, answer.auth_revision
+            response.enabled, response.auth_revision
         )),
     }
 }
 
-/// The text format of Go's protobuf library.
+/// Formats an alarm in the text format of Go's protobuf library.
 fn alarm(alarm: &AlarmMember) -> String {
     let kind = AlarmType::try_from(alarm.alarm);
     let kind = kind.map_or(alarm.alarm.to_string(), |kind| kind.as_str_name().to_owned());
@@ -152,43 +152,43 @@ impl Page<'_> {
         }
     }
 
-    fn get(&mut self, answer: &RangeResponse) {
-        answer.kvs.iter().for_each(|kv| self.key(kv));
+    fn get(&mut self, response: &RangeResponse) {
+        response.kvs.iter().for_each(|kv| self.key(kv));
     }
 
-    fn put(&mut self, answer: &PutResponse) {
+    fn put(&mut self, response: &PutResponse) {
         self.line("OK");
-        answer.prev_kv.iter().for_each(|kv| self.key(kv));
+        response.prev_kv.iter().for_each(|kv| self.key(kv));
     }
 
-    fn del(&mut self, answer: &DeleteRangeResponse) {
-        self.line(&answer.deleted.to_string());
-        answer.prev_kvs.iter().for_each(|kv| self.key(kv));
+    fn del(&mut self, response: &DeleteRangeResponse) {
+        self.line(&response.deleted.to_string());
+        response.prev_kvs.iter().for_each(|kv| self.key(kv));
     }
 
-    fn txn(&mut self, answer: &TxnResponse) {
-        self.line(if answer.succeeded { "SUCCESS" } else { "FAILURE" });
-        for response in &answer.responses {
+    fn txn(&mut self, response: &TxnResponse) {
+        self.line(if response.succeeded { "SUCCESS" } else { "FAILURE" });
+        for response in &response.responses {
             self.text("\n");
             match &response.response {
-                Some(Response::ResponseRange(answer)) => self.get(answer),
-                Some(Response::ResponsePut(answer)) => self.put(answer),
-                Some(Response::ResponseDeleteRange(answer)) => self.del(answer),
-                Some(Response::ResponseTxn(answer)) => self.txn(answer),
+                Some(Response::ResponseRange(response)) => self.get(response),
+                Some(Response::ResponsePut(response)) => self.put(response),
+                Some(Response::ResponseDeleteRange(response)) => self.del(response),
+                Some(Response::ResponseTxn(response)) => self.txn(response),
                 None => self.line("unexpected response "),
             }
         }
     }
 
-    fn time_to_live(&mut self, answer: &LeaseTimeToLiveResponse, keys: bool) {
-        let (id, ttl, granted) = (answer.id, answer.ttl, answer.granted_ttl);
+    fn time_to_live(&mut self, response: &LeaseTimeToLiveResponse, keys: bool) {
+        let (id, ttl, granted) = (response.id, response.ttl, response.granted_ttl);
         if granted == 0 && ttl == -1 {
             return self.line(&format!("lease {id:016x} already expired"));
         }
         self.text(&format!("lease {id:016x} granted with TTL({granted}s), remaining({ttl}s)"));
         if keys {
             self.text(", attached keys([");
-            self.add(&answer.keys.join(&b" "[..]));
+            self.add(&response.keys.join(&b" "[..]));
             self.text("])");
         }
         self.text("\n");
@@ -199,7 +199,7 @@ impl Page<'_> {
         self.line(&format!("Member {id:16x} {what} cluster {cluster:16x}"));
     }
 
-    /// `[a, b)`, or `[a, <open ended>`.
+    /// Prints a range as `[a, b)`, or as `[a, <open ended>`.
     fn range(&mut self, key: &[u8], end: &[u8]) {
         self.text("[");
         self.add(key);
@@ -212,11 +212,11 @@ impl Page<'_> {
         }
     }
 
-    fn role(&mut self, role: &str, answer: &AuthRoleGetResponse) {
+    fn role(&mut self, role: &str, response: &AuthRoleGetResponse) {
         self.line(&format!("Role {role}"));
         let all = Permission { key: "".into(), range_end: "\0".into(), perm_type: Type::Readwrite.into() };
-        let is_root = role == "root" && answer.perm.is_empty();
-        let permissions = if is_root { std::slice::from_ref(&all) } else { &answer.perm[..] };
+        let is_root = role == "root" && response.perm.is_empty();
+        let permissions = if is_root { std::slice::from_ref(&all) } else { &response.perm[..] };
         for (title, one) in [("KV Read:", Type::Read), ("KV Write:", Type::Write)] {
             self.line(title);
             for permission in permissions.iter().filter(|p| [one, Type::Readwrite].contains(&p.perm_type())) {

@@ -1,10 +1,9 @@
-//! The format `table`. The format `simple` uses the same rows. etcdctl has one kind of table, which takes fewer lines to draw
-//! than to describe to a crate for tables.
+//! The format `table`. The format `simple` uses the same rows. etcdctl has only one style of table, and drawing it here needs less code than configuring a table library.
 
 use api::etcdserverpb::{HashKvResponse, MemberListResponse, StatusResponse};
 use api::human_size;
 
-use super::answer::{Health, Printable};
+use super::printable::{Health, Printable};
 use crate::base::terminal::columns;
 
 /// A table with borders: headings are centred, cells are right-aligned.
@@ -19,7 +18,7 @@ pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
         format!("{left}{}{right}\n", dashes.join(between))
     };
     let line = |cells: Vec<String>| format!("│ {} │\n", cells.join(" │ "));
-    // `format!` panics at widths above 65,535.
+    // Padding is built by hand, because `format!` panics at widths above 65,535.
     let padding = |cell: &str, width: usize| " ".repeat(width - columns(cell));
     let head = header.iter().zip(&widths).map(|(name, width)| {
         let padding = padding(name, *width);
@@ -37,10 +36,10 @@ pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
 }
 
 /// Formats a response; None if etcdctl does not support it.
-pub(super) fn show(answer: &Printable<'_>) -> Option<String> {
-    Some(match answer {
-        Printable::MemberList(answer) => {
-            table(&["ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"], &members(answer))
+pub(super) fn show(response: &Printable<'_>) -> Option<String> {
+    Some(match response {
+        Printable::MemberList(response) => {
+            table(&["ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"], &members(response))
         }
         Printable::Health(all) => table(&["endpoint", "health", "took", "error"], &health(all)),
         Printable::Status(all) => table(&STATUS, &status(all)),
@@ -49,7 +48,7 @@ pub(super) fn show(answer: &Printable<'_>) -> Option<String> {
     })
 }
 
-pub(super) fn members(answer: &MemberListResponse) -> Vec<Vec<String>> {
+pub(super) fn members(response: &MemberListResponse) -> Vec<Vec<String>> {
     let row = |member: &api::etcdserverpb::Member| {
         vec![
             format!("{:x}", member.id),
@@ -60,7 +59,7 @@ pub(super) fn members(answer: &MemberListResponse) -> Vec<Vec<String>> {
             member.is_learner.to_string(),
         ]
     };
-    answer.members.iter().map(row).collect()
+    response.members.iter().map(row).collect()
 }
 
 fn health(all: &[Health]) -> Vec<Vec<String>> {

@@ -7,11 +7,11 @@ use kubernetes::Show;
 use crate::base::command::Call;
 use crate::base::failure::Failure;
 use crate::base::output::{Json, Printer};
-use crate::base::sheet;
+use crate::base::human;
 use crate::connection::cluster::Cluster;
 use crate::connection::differences::is_same;
-use crate::connection::link::Doubt;
-use crate::reading::moment::{self, Typed};
+use crate::connection::link::DataProblem;
+use crate::reading::point_in_time::{self, RevisionFlag};
 use crate::reading::scope::Scope;
 
 pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
@@ -25,17 +25,17 @@ pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::args("diff needs --from with a revision or a time"));
     }
     let cluster = Cluster::connect(&mut call).await?;
-    let is_json = sheet::is_json(&cluster.output, "diff")?;
+    let is_json = cluster.output.is_json("diff")?;
     scope.resolve(&call, &cluster).await?;
     scope.check_names(&cluster).await;
     let (key, range_end) = scope.range();
-    let typed = |flag| Typed { flag, text: call.flags.text(flag) };
-    let from_revision = typed("from").revision(&cluster).await?;
-    let to_revision = if typed("to").text.is_empty() { 0 } else { typed("to").revision(&cluster).await? };
+    let revision_flag = |flag| RevisionFlag { flag, text: call.flags.text(flag) };
+    let from_revision = revision_flag("from").revision(&cluster).await?;
+    let to_revision = if revision_flag("to").text.is_empty() { 0 } else { revision_flag("to").revision(&cluster).await? };
     let request = DiffRequest { key, range_end, from_revision, to_revision, keys_only: false };
     let (out, mut json) = (&mut Printer::new(), is_json.then(|| Json::of("cairnpb.Difference")));
     let (has_values, objects) = (call.flags.is_set("values"), objects(&call));
-    moment::differences(&cluster, request, |part| {
+    point_in_time::differences(&cluster, request, |part| {
         for difference in part.iter().filter(|difference| scope.has(difference)) {
             if let Some(json) = &mut json {
                 json.write(difference, &mut out.buffer);
@@ -47,12 +47,12 @@ pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
         out.flush()
     })
     .await?;
-    // Two past revisions are the same on every undamaged member that has them.
+    // The difference between two past revisions is the same on every undamaged member that has them, so it needs no quorum.
     let is_fixed = to_revision != 0 && call.flags.text("to").parse::<i64>().is_ok();
-    if is_fixed && cluster.link().doubt() == Some(Doubt::NoQuorum) { Ok(()) } else { cluster.finish() }
+    if is_fixed && cluster.link().data_problem() == Some(DataProblem::NoQuorum) { Ok(()) } else { cluster.finish() }
 }
 
-/// Prints the line of a key. False if it has none, because only its revisions differ.
+/// Prints the line of a key. Returns false, and prints nothing, if only the key's revisions differ.
 fn print_key(Difference { before, after }: &Difference, out: &mut Printer) -> bool {
     let (sign, pair) = match (before, after) {
         (Some(before), Some(after)) if is_same(before, after) => return false,
@@ -61,7 +61,7 @@ fn print_key(Difference { before, after }: &Difference, out: &mut Printer) -> bo
         (Some(before), None) => ("- ", before),
         (None, None) => return false,
     };
-    sheet::print_key(&pair.key, out.text(sign)).end_line();
+    human::print_key(&pair.key, out.text(sign)).end_line();
     true
 }
 
@@ -104,7 +104,7 @@ fn indented_diff(before: &[u8], after: &[u8], objects: Option<Show>) -> Option<S
     Some(lines.lines().map(|line| format!("    {line}\n")).collect())
 }
 
-/// A value on one line. An object is only named, because its bytes can contain secrets.
+/// Formats a value on one line. A Kubernetes object gets only a placeholder, because its bytes can contain secrets.
 pub(super) fn value(value: &[u8], call: &Call) -> String {
     one_line(value, objects(call))
 }

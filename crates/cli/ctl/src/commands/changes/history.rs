@@ -10,14 +10,15 @@ use super::diff::{object_diff, value};
 use crate::base::command::Call;
 use crate::base::failure::Failure;
 use crate::base::output::{self, Format};
-use crate::base::sheet::{self, Sheet};
+use crate::base::human;
+use crate::base::table::Table;
 use crate::base::shell;
 use crate::connection::cluster::Cluster;
 use crate::connection::differences::range;
 use crate::connection::link::failure;
-use crate::reading::moment::KEEP_HISTORY;
+use crate::reading::point_in_time::KEEP_HISTORY;
 
-/// Versions in one answer.
+/// The number of versions in one response.
 const PAGE: u32 = 1_000;
 
 pub(super) async fn history(mut call: Call) -> Result<(), Failure> {
@@ -37,21 +38,21 @@ pub(super) async fn history(mut call: Call) -> Result<(), Failure> {
     let mut all = HistoryResponse::default();
     loop {
         request.limit = PAGE.min(u32::try_from(wanted - all.versions.len()).unwrap_or(PAGE));
-        let answer = cluster.ask(request.clone()).await.map_err(failure)?;
-        all.versions.extend(answer.versions);
-        all = HistoryResponse { versions: all.versions, ..answer };
+        let response = cluster.send(request.clone()).await.map_err(failure)?;
+        all.versions.extend(response.versions);
+        all = HistoryResponse { versions: all.versions, ..response };
         request.before = all.versions.last().map_or(0, |last| last.revision);
         if !all.more || all.versions.len() >= wanted {
             break;
         }
     }
     all.versions.truncate(wanted);
-    let mut sheet = Sheet::new(&["revision", " time", " change", "size", " lease", " value"]);
+    let mut table = Table::new(&["revision", " time", " change", "size", " lease", " value"]);
     if !request.with_values {
-        sheet.heads.pop();
+        table.heads.pop();
     }
-    sheet.rows = all.versions.iter().map(|version| row(version, &call)).collect();
-    sheet.show(&cluster.output, || output::message("cairnpb.HistoryResponse", &all))?;
+    table.rows = all.versions.iter().map(|version| row(version, &call)).collect();
+    table.show(&cluster.output, || output::message("cairnpb.HistoryResponse", &all))?;
     if cluster.output.format != Format::Json {
         if request.with_values {
             print_objects(&cluster, &call, request.clone(), &all).await?;
@@ -71,9 +72,9 @@ async fn print_objects(
     request: HistoryRequest,
     all: &HistoryResponse,
 ) -> Result<(), Failure> {
-    // The last version that is listed may have one before it.
+    // The oldest listed version is compared with its predecessor, which must be fetched if the list was cut short.
     let older = match all.more {
-        true => cluster.ask(HistoryRequest { limit: 1, ..request }).await.map_err(failure)?.versions,
+        true => cluster.send(HistoryRequest { limit: 1, ..request }).await.map_err(failure)?.versions,
         false => Vec::new(),
     };
     for (at, version) in all.versions.iter().enumerate().filter(|(_, version)| !version.deleted) {
@@ -87,17 +88,17 @@ async fn print_objects(
     Ok(())
 }
 
-/// Mentions the keys that begin with a name that is not a key itself.
+/// For a name that is not a key itself, prints how many keys have it as a prefix, and the `log` command that lists their changes.
 async fn point_to_log(cluster: &Cluster, prefix: &Bytes) {
     let (key, range_end) = range(prefix, false);
     let below =
-        cluster.ask(RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() }).await;
+        cluster.send(RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() }).await;
     let start = match below.map_or(0, |below| below.count) {
         0 => "To list deleted keys with this prefix".to_owned(),
         count => {
             format!(
                 "{} with this prefix. To list the changes under the prefix",
-                sheet::count(count as usize, "key begins", "keys begin")
+                human::count(count as usize, "key begins", "keys begin")
             )
         }
     };
@@ -107,18 +108,18 @@ async fn point_to_log(cluster: &Cluster, prefix: &Bytes) {
 fn row(version: &Version, call: &Call) -> Vec<String> {
     let (change, size) = match version {
         Version { deleted: true, .. } => ("deleted", String::new()),
-        Version { version: 1, .. } => ("created", sheet::size(version.size)),
-        _ => ("changed", sheet::size(version.size)),
+        Version { version: 1, .. } => ("created", human::size(version.size)),
+        _ => ("changed", human::size(version.size)),
     };
     let lease = if version.lease == 0 { String::new() } else { format!("{:016x}", version.lease) };
     let value = if version.deleted { String::new() } else { value(&version.value, call) };
     let mut row =
-        vec![version.revision.to_string(), sheet::time(version.time), change.to_owned(), size, lease];
+        vec![version.revision.to_string(), human::time(version.time), change.to_owned(), size, lease];
     row.extend(call.flags.is_set("values").then_some(value));
     row
 }
 
-/// What the table does not say by itself.
+/// The notes below the table: the time zone, and why versions or times are missing.
 fn notes(all: &HistoryResponse) -> Vec<String> {
     let mut notes = Vec::new();
     if all.versions.is_empty() {

@@ -13,19 +13,19 @@ use self::author::AuthorFilter;
 use self::printer::Printer;
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
-use crate::base::sheet;
+use crate::base::human;
 use crate::base::signals::Signals;
 use crate::connection::cluster::Cluster;
-use crate::reading::authors::Unasked;
+use crate::reading::authors::ReplicaAuthors;
 use crate::reading::backups::Location;
-use crate::reading::moment::{self, KEEP_HISTORY, Moment, Typed};
+use crate::reading::point_in_time::{self, KEEP_HISTORY, PointInTime, RevisionFlag};
 use crate::reading::scope::Scope;
 use crate::reading::tenants;
 
-/// Entries in one response.
+/// The number of entries in one response.
 const PAGE: usize = 1_000;
 
-/// The entries that a terminal gets, and that `--follow` begins with, unless a flag says otherwise.
+/// The default number of entries on a terminal, and before `--follow` begins to wait.
 const RECENT: usize = 10;
 
 /// The advice for compacted revisions.
@@ -55,19 +55,19 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
     cluster.require_current()?;
     scope.resolve(&call, &cluster).await?;
     scope.check_names(&cluster).await;
-    let typed = |flag| Typed::of(&call, flag);
-    let since = match typed("since") {
-        Some(typed) => Some(since(&cluster, typed).await?),
+    let revision_flag = |flag| RevisionFlag::of(&call, flag);
+    let since = match revision_flag("since") {
+        Some(revision_flag) => Some(since(&cluster, revision_flag).await?),
         None => None,
     };
-    let to_revision = match typed("until") {
-        Some(typed) => typed.last_revision(&cluster).await?,
+    let to_revision = match revision_flag("until") {
+        Some(revision_flag) => revision_flag.last_revision(&cluster).await?,
         None => cluster.revision,
     };
-    if let Some(Moment::Revision(after)) = since
+    if let Some(PointInTime::Revision(after)) = since
         && after > to_revision
-        && typed("since")
-            .is_some_and(|typed| typed.text.parse::<i64>().is_ok() || call.flags.is_given("until"))
+        && revision_flag("since")
+            .is_some_and(|revision_flag| revision_flag.text.parse::<i64>().is_ok() || call.flags.is_given("until"))
     {
         return Err(since_too_late(after, to_revision));
     }
@@ -77,7 +77,7 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
         cluster: &cluster,
         printer,
         author: AuthorFilter::of(&call),
-        unasked: Unasked::new(&cluster),
+        replica_authors: ReplicaAuthors::new(&cluster),
         unreachable: BTreeSet::new(),
     };
     let request = LogRequest { to_revision, ..request(&call, &scope) };
@@ -142,25 +142,25 @@ fn since_too_late(after: i64, last: i64) -> Failure {
     ))
 }
 
-/// What `--since` names. It stays a time if no member knows its revision, as for a time before the cluster's first start.
-async fn since(cluster: &Cluster, typed: Typed<'_>) -> Result<Moment, Failure> {
-    let moment = typed.parse(cluster).await?;
-    let Moment::Time(time) = moment else { return Ok(moment) };
-    let found = typed.resolve(cluster, time).await;
+/// Resolves `--since` to a revision. The result stays a time if no member knows the revision at that time, as for a time before the cluster's first start.
+async fn since(cluster: &Cluster, revision_flag: RevisionFlag<'_>) -> Result<PointInTime, Failure> {
+    let point = revision_flag.parse(cluster).await?;
+    let PointInTime::Time(time) = point else { return Ok(point) };
+    let found = revision_flag.resolve(cluster, time).await;
     if found.is_err() {
-        typed.echo(
+        revision_flag.echo(
             time,
             "no member has recorded the revision at that time, so changes with an unknown time are listed \
              too",
         );
     }
-    Ok(found.map_or(moment, Moment::Revision))
+    Ok(found.map_or(point, PointInTime::Revision))
 }
 
-/// Why there are no older entries.
+/// Why a listing has stopped.
 enum End {
     Complete,
-    /// Older entries may exist at this revision and before it.
+    /// The limit is reached. Older entries may exist at this revision and before it.
     Limit(i64),
     Compacted(i64),
 }
@@ -169,19 +169,19 @@ enum End {
 async fn read_back(
     reader: &mut Reader<'_>,
     mut request: LogRequest,
-    since: Option<Moment>,
+    since: Option<PointInTime>,
     mut limit: usize,
     mut backlog: Option<&mut Vec<LogEntry>>,
 ) -> Result<End, Failure> {
     let (after, not_before) = match since {
-        Some(Moment::Revision(revision)) => (revision, 0),
-        Some(Moment::Time(time)) => (0, time.seconds),
+        Some(PointInTime::Revision(revision)) => (revision, 0),
+        Some(PointInTime::Time(time)) => (0, time.seconds),
         None => (0, 0),
     };
     request.from_revision = after.saturating_add(1);
     loop {
         request.limit = if reader.author.is_set() { PAGE } else { limit.min(PAGE) } as u32;
-        let page = reader.ask(request.clone()).await?;
+        let page = reader.send(request.clone()).await?;
         for entry in page.entries {
             if (1..not_before).contains(&entry.time) {
                 return Ok(End::Complete);
@@ -217,7 +217,7 @@ async fn follow(reader: &mut Reader<'_>, mut request: LogRequest) -> Result<(), 
     let polling = async {
         loop {
             reader.cluster.refresh().await?;
-            let page = reader.ask(request.clone()).await?;
+            let page = reader.send(request.clone()).await?;
             if page.compact_revision >= request.from_revision {
                 let gap = compacted(page.compact_revision);
                 gap.print();
@@ -243,7 +243,7 @@ async fn follow(reader: &mut Reader<'_>, mut request: LogRequest) -> Result<(), 
     };
     let ended: Result<(), Failure> = tokio::select! {
         failed = polling => failed,
-        () = signals.come() => Ok(()),
+        () = signals.recv() => Ok(()),
     };
     ended.and(result)
 }
@@ -262,19 +262,19 @@ struct Reader<'a> {
     cluster: &'a Cluster,
     printer: Printer,
     author: AuthorFilter,
-    unasked: Unasked<'a>,
-    /// The members and replicas that were reported as unreachable.
+    replica_authors: ReplicaAuthors<'a>,
+    /// The members and replicas that have already been reported to the user as unreachable.
     unreachable: BTreeSet<String>,
 }
 
 impl Reader<'_> {
-    async fn ask(&mut self, request: LogRequest) -> Result<LogResponse, Failure> {
-        let mut page = match self.cluster.ask(request.clone()).await {
+    async fn send(&mut self, request: LogRequest) -> Result<LogResponse, Failure> {
+        let mut page = match self.cluster.send(request.clone()).await {
             Ok(page) => page,
-            Err(error) => return Err(moment::out_of_range(self.cluster, error).await),
+            Err(error) => return Err(point_in_time::out_of_range(self.cluster, error).await),
         };
         self.printer.find_roots(self.cluster, &page.entries).await?;
-        for other in self.unasked.ask(&mut page.unreachable, request).await {
+        for other in self.replica_authors.send(&mut page.unreachable, request).await {
             let mut authors =
                 BTreeMap::from_iter(other.entries.into_iter().map(|one| (one.revision, one.author)));
             for entry in page.entries.iter_mut().filter(|entry| entry.author.is_none()) {
@@ -288,8 +288,8 @@ impl Reader<'_> {
                 eprintln!(
                     "Cannot get the authors of writes from {} ({}), so the writes that it served are listed \
                      without an author.",
-                    sheet::name(name),
-                    sheet::name(why)
+                    human::one_line(name),
+                    human::one_line(why)
                 );
             }
         }

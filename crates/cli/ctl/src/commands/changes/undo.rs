@@ -1,20 +1,16 @@
-//! `undo`: puts keys back to what they were.
+//! `undo`: restores keys to their state at an earlier revision.
 //!
-//! The whole plan is read before anything is written, so that a compaction does not stop the command halfway. The plan is the
-//! difference between two fixed revisions, `--seen` and `--to`. It is therefore the same for a dry run, for the command that the
-//! dry run prints, and for the command that resumes an interrupted run. What the plan was made from is a landmark of the cluster, so no
-//! other history is written to after a reconnect.
+//! The whole plan is read before anything is written, so that a compaction does not stop the command halfway. The plan is the difference between two fixed revisions, `--seen` and `--to`. It is therefore the same for a dry run, for the command that the dry run prints, and for the command that resumes an interrupted run. The checksum of that difference is remembered as a fingerprint of the cluster, so that after a reconnect nothing is written to a cluster with another history.
 //!
-//! With `--backup-url`, the versions of the selected keys are first collected from the backups (`search`, `past`). The same rules then
-//! get their answers from that collection instead of the cluster (`history`), so both sources give the same plan.
+//! With `--backup-url`, the versions of the selected keys are first collected from the backups (`search`, `past`). The same rules then query that collection instead of the cluster (`history`), so both sources give the same plan.
 
 mod backup;
-mod beginning;
+mod deletion_start;
 mod container;
 mod deletions;
 mod history;
 mod objects;
-mod obstacles;
+mod blockers;
 mod past;
 mod report;
 mod reverse;
@@ -38,12 +34,12 @@ use self::history::History;
 use self::target::Target;
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
-use crate::base::{output, sheet, shell};
+use crate::base::{human, output, shell};
 use crate::connection::cluster::Cluster;
-use crate::connection::landmark::{self, Landmark};
+use crate::connection::fingerprint::{self, Fingerprint};
 use crate::connection::link::failure;
 use crate::reading::backups::Location;
-use crate::reading::moment::{self, Typed};
+use crate::reading::point_in_time::{self, RevisionFlag};
 use crate::reading::scope::Scope;
 use crate::reading::tenants;
 use crate::writing::consent::{self, Consent, Plan};
@@ -51,7 +47,7 @@ use crate::writing::plan::{self, Action, Rules, Step};
 use crate::writing::revisions::Revisions;
 use crate::writing::{quota, write};
 use deletions::Deletions;
-use obstacles::Obstacles;
+use blockers::Blockers;
 
 /// The approximate size of a version in the database, without its key and value.
 const ROW_OVERHEAD: usize = 64;
@@ -78,7 +74,7 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::args("--only cannot be combined with --backup-url or --from-backup"));
     }
     let cluster = Cluster::connect_to_voter(&mut call).await?;
-    let is_json = sheet::is_json(&cluster.output, "undo")?;
+    let is_json = cluster.output.is_json("undo")?;
     consent::announce(&cluster).await?;
     scope.resolve(&call, &cluster).await?;
     let reads_backups = location.is_some();
@@ -86,18 +82,18 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
         scope.check_names(&cluster).await;
     }
     let mut undo = Undo::plan(&call, &cluster, scope, location, is_json).await?;
-    // The backups have names that the cluster has forgotten.
+    // With backups, the names are checked only if the plan is empty, because the backups have namespaces and kinds that the cluster no longer has.
     if reads_backups && undo.steps.is_empty() {
         undo.scope.check_names(&cluster).await;
     }
     undo.check_found().await?;
-    undo.check_obstacles().await?;
+    undo.check_blockers().await?;
     undo.check_gap().await?;
     let shown = match consent::obtain(&call, &cluster, is_json, &undo).await? {
         Consent::InAdvance => BTreeMap::new(),
         Consent::Answered => {
-            // The answer can take any time.
-            undo.check_obstacles().await?;
+            // The prompt may have been open for a long time, so the blockers are checked again.
+            undo.check_blockers().await?;
             undo.steps.iter().map(|step| (step.key.clone(), step.action)).collect()
         }
         Consent::NotNeeded => return Ok(()),
@@ -113,9 +109,9 @@ struct Undo<'a> {
     scope: Scope,
     /// The revision whose state is wanted.
     to: i64,
-    /// That state and those around it, with `--backup-url`.
+    /// The selected keys as the backups have them, with `--backup-url`.
     backup: Option<Backup>,
-    /// The flags for the backups. A printed command has them also if they were not read, since a compaction may precede it.
+    /// The flags that select the backups. A printed command has them even if the backups were not read, since the history may be compacted before it runs.
     source: Vec<String>,
     /// The last revision that is undone.
     seen: i64,
@@ -133,7 +129,7 @@ struct Undo<'a> {
     overwritten: BTreeSet<Bytes>,
     /// The terminating containers that the plan makes active again.
     stopped: BTreeSet<Container>,
-    obstacles: Obstacles,
+    blockers: Blockers,
     /// Sorted by key while the plan is made, and then in the order of writing.
     steps: Vec<Step>,
 }
@@ -146,8 +142,8 @@ impl<'a> Undo<'a> {
         location: Option<Location>,
         is_json: bool,
     ) -> Result<Self, Failure> {
-        let given = match Typed::of(call, "seen").filter(|typed| typed.text != "0") {
-            Some(typed) => Some(typed.revision(cluster).await?),
+        let given = match RevisionFlag::of(call, "seen").filter(|revision_flag| revision_flag.text != "0") {
+            Some(revision_flag) => Some(revision_flag.revision(cluster).await?),
             None => None,
         };
         let Target { to, seen: given, backup } =
@@ -162,8 +158,7 @@ impl<'a> Undo<'a> {
                 "--seen: revision {given} does not exist yet; the current revision is {current}"
             )));
         }
-        // Neither the cluster nor the backups may have `--seen`. If the plan for the present has the same checksum, the keys that
-        // exist have not changed.
+        // It can happen that neither the cluster nor the backups have the revision of `--seen`. The plan is then made for the current revision. If it has the checksum of `--plan`, the existing keys have not changed.
         let is_compacted =
             backup.as_ref().is_some_and(|backup| backup.seen.is_none()) && is_compacted(cluster, given).await;
         let seen = if is_compacted { current } else { given };
@@ -174,7 +169,7 @@ impl<'a> Undo<'a> {
                 ))
             })
         };
-        // A backup can be from before a restore, or of another cluster.
+        // With a backup, `to` may be later than `seen`, because the backup can be from before a restore, or from another cluster.
         if to > seen && backup.is_none() {
             return Err(Failure::args(match to > current {
                 true => format!("--to: revision {to} does not exist yet; the current revision is {current}"),
@@ -207,7 +202,7 @@ impl<'a> Undo<'a> {
             rules,
             overwritten,
             stopped,
-            obstacles: Obstacles::default(),
+            blockers: Blockers::default(),
             steps,
         };
         undo.read_first_steps().await?;
@@ -230,12 +225,12 @@ impl<'a> Undo<'a> {
         undo.mark_later_writes().await?;
         undo.add_overwritten().await?;
         undo.forget_finished_sweeps().await?;
-        // An absent key may have been created and deleted again in the compacted revisions.
+        // If `--seen` is compacted, no key is put back: it may have been created and deleted again in the compacted revisions.
         let revives = |step: &Step| step.action == Action::PutBack && !undo.overwritten.contains(&step.key);
         if is_compacted && undo.steps.iter().any(revives) {
             return Err(undo.outdated(given));
         }
-        undo.obstacles = undo.past_obstacles().await?;
+        undo.blockers = undo.past_blockers().await?;
         objects::order(&mut undo.steps, &undo.scope);
         quota::make_room(&tenants::known(cluster).await, &mut undo.steps);
         Ok(undo)
@@ -257,17 +252,17 @@ impl<'a> Undo<'a> {
         Ok(())
     }
 
-    /// Where the wanted versions are from.
+    /// The source of the wanted versions.
     fn history(&self) -> History<'_> {
         History::of(self.cluster, self.backup.as_ref())
     }
 
-    /// The backups, if only they have the revision that was seen.
+    /// The backups, if they have revision `seen` and the cluster has compacted it.
     fn compacted(&self) -> Option<&Backup> {
         self.backup.as_ref().filter(|backup| backup.seen == Some(self.seen))
     }
 
-    /// Refuses to put back a key that may have been created and deleted again in revisions that nobody has any more.
+    /// Refuses to put back a key that may have been created and deleted again in revisions that neither the cluster nor the backups have.
     async fn check_gap(&self) -> Result<(), Failure> {
         let revives = |step: &Step| step.action == Action::PutBack && !self.overwritten.contains(&step.key);
         let Some(backup) = self.compacted() else { return Ok(()) };
@@ -317,14 +312,14 @@ impl<'a> Undo<'a> {
         request: DiffRequest,
         mut visit: impl FnMut(Vec<Difference>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        moment::differences(self.cluster, request, |mut part| {
+        point_in_time::differences(self.cluster, request, |mut part| {
             part.retain(|difference| self.scope.has(difference));
             visit(part)
         })
         .await
     }
 
-    /// Plans all selected keys, or only those that a deletion has removed or marked.
+    /// Plans all selected keys. With `only_deleted`, plans only the keys that were deleted or marked for deletion.
     async fn read_first_steps(&mut self) -> Result<(), Failure> {
         if !self.only_deleted {
             return self.read_steps(|_| true).await;
@@ -336,7 +331,7 @@ impl<'a> Undo<'a> {
             objects::may_be_deleted(difference)
         })
         .await?;
-        // These keys were created again.
+        // A key that was deleted and then created again is left alone.
         for step in self.steps.iter_mut().filter(|step| step.action == Action::Change && step.revives) {
             step.action = Action::WrittenLater;
         }
@@ -348,19 +343,19 @@ impl<'a> Undo<'a> {
         Ok(())
     }
 
-    /// Plans the selected keys that pass the filter. `sum` must be empty.
+    /// Plans the selected keys that pass the filter, and computes the plan's checksum. `self.sum` must be empty at the start.
     async fn read_steps(&mut self, mut filter: impl FnMut(&Difference) -> bool) -> Result<(), Failure> {
         let request = self.request(self.seen, self.to);
-        // The landmark covers the whole range, and the plan only the selected keys. Up to the first other key, their sums are equal.
+        // The fingerprint covers the whole range, but the plan's checksum only the selected keys. The two are equal up to the first unselected key, so `whole` is computed separately only from there on.
         let mut whole = None;
         let mut add = |difference: Difference| {
             if !self.scope.has(&difference) {
-                return landmark::add_difference(whole.get_or_insert(self.sum), &difference);
+                return fingerprint::add_difference(whole.get_or_insert(self.sum), &difference);
             }
             if let Some(whole) = &mut whole {
-                landmark::add_difference(whole, &difference);
+                fingerprint::add_difference(whole, &difference);
             }
-            landmark::add_difference(&mut self.sum, &difference);
+            fingerprint::add_difference(&mut self.sum, &difference);
             if !filter(&difference) {
                 return;
             }
@@ -379,12 +374,12 @@ impl<'a> Undo<'a> {
                 }
             }
         } else {
-            moment::differences(self.cluster, request.clone(), |part| {
+            point_in_time::differences(self.cluster, request.clone(), |part| {
                 part.into_iter().for_each(&mut add);
                 Ok(())
             })
             .await?;
-            self.cluster.remember(Landmark::Differences(request, whole.unwrap_or(self.sum)));
+            self.cluster.remember(Fingerprint::Differences(request, whole.unwrap_or(self.sum)));
         }
         Ok(())
     }
@@ -426,12 +421,12 @@ impl<'a> Undo<'a> {
         let written =
             self.steps.iter().filter(|step| step.action.writes()).filter_map(|step| step.wanted.as_ref());
         let bytes: usize = written.map(|pair| pair.key.len() + pair.value.len() + ROW_OVERHEAD).sum();
-        let member = self.cluster.ask(StatusRequest {}).await.map_err(failure)?;
+        let member = self.cluster.send(StatusRequest {}).await.map_err(failure)?;
         let (bytes, room) = (bytes as i64, (member.db_size_quota - member.db_size_in_use).max(0));
         if bytes == 0 || member.db_size_quota <= 0 || bytes < room {
             return Ok(());
         }
-        let (bytes, room) = (sheet::size(bytes), sheet::size(room));
+        let (bytes, room) = (human::size(bytes), human::size(room));
         let advice = "raise --quota-backend-bytes, or undo a narrower prefix. Do not compact: that destroys the old values";
         let message = format!(
             "nothing was done: the undo would write {bytes}, but only {room} of the database quota is free; \
@@ -440,7 +435,7 @@ impl<'a> Undo<'a> {
         Err(Failure::new(ERROR, message))
     }
 
-    /// Finds the keys that were written after the revision that was seen, so that a dry run shows what a real one would do.
+    /// Marks the steps whose keys were written after revision `seen`, so that a dry run shows what a real run would do.
     async fn mark_later_writes(&mut self) -> Result<(), Failure> {
         if self.seen == self.current {
             return Ok(());
@@ -451,7 +446,7 @@ impl<'a> Undo<'a> {
             for later in &part {
                 let step = plan::position(&self.steps, later).map(|at| &mut self.steps[at]);
                 if let Some(step) = step.filter(|step| step.action.writes()) {
-                    step.overtaken_by(later.after.as_ref());
+                    step.mark_written_later(later.after.as_ref());
                 }
             }
             Ok(())
@@ -464,11 +459,11 @@ impl<'a> Undo<'a> {
             )?;
             for step in self.steps.iter_mut().filter(|step| step.action == Action::PutBack) {
                 if backup.past.is_deleted_after(&step.key, self.seen) {
-                    step.overtaken_by(None);
+                    step.mark_written_later(None);
                 }
             }
         } else {
-            moment::differences(self.cluster, request, mark).await?;
+            point_in_time::differences(self.cluster, request, mark).await?;
         }
         self.deletions().mark(&mut self.steps, self.current).await.map(drop)
     }
@@ -477,17 +472,17 @@ impl<'a> Undo<'a> {
         Deletions { cluster: self.cluster, seen: self.seen, named: self.overwritten.clone() }
     }
 
-    /// Plans the keys of `--overwrite` from what they are now.
+    /// Plans the keys of `--overwrite`, starting from their current versions instead of those at revision `seen`.
     async fn add_overwritten(&mut self) -> Result<(), Failure> {
         let DiffRequest { key, range_end, .. } = self.request(0, 0);
         let range = KeyRange::from_request(&key, &range_end);
         for value in self.call.flags.each("overwrite").into_iter().filter(|value| !value.is_empty()) {
             let key = text::bytes(value);
             if !range.contains(&key) || !self.scope.contains(&key) {
-                let scope = [vec![sheet::key(&self.scope.prefix)], self.scope.flags()].concat().join(" ");
+                let scope = [vec![human::key(&self.scope.prefix)], self.scope.flags()].concat().join(" ");
                 return Err(Failure::args(format!(
                     "--overwrite: the key {} is outside of the keys to undo ({scope})",
-                    sheet::key(&key)
+                    human::key(&key)
                 )));
             }
             self.overwritten.insert(key);
@@ -507,10 +502,10 @@ impl<'a> Undo<'a> {
 
     async fn read(&self, key: &Bytes, revision: i64) -> Result<Option<api::mvccpb::KeyValue>, Failure> {
         let request = RangeRequest { key: key.clone(), revision, ..RangeRequest::default() };
-        Ok(self.cluster.ask(request).await.map_err(failure)?.kvs.pop())
+        Ok(self.cluster.send(request).await.map_err(failure)?.kvs.pop())
     }
 
-    /// What a key was at `--to`.
+    /// Reads the version of a key at `--to`.
     async fn wanted(&self, key: &Bytes) -> Result<Option<api::mvccpb::KeyValue>, Failure> {
         match &self.backup {
             Some(backup) => Ok(backup.past.at(key, self.to).cloned()),
@@ -518,26 +513,26 @@ impl<'a> Undo<'a> {
         }
     }
 
-    fn say(&self, text: &str) -> Result<(), Failure> {
-        consent::say(self.is_json, text)
+    fn print_text(&self, text: &str) -> Result<(), Failure> {
+        consent::print_text(self.is_json, text)
     }
 
-    /// Prints these steps. For people, Leases and Events are only counted.
+    /// Prints these steps. In human-readable output, Kubernetes' Leases and Events are left out, because the summary counts them.
     fn list<'s>(&self, steps: impl Iterator<Item = &'s Step>) -> Result<(), Failure> {
         let common = format!("\"cluster_id\":{},\"to\":{},\"seen\":{}", self.cluster.id, self.to, self.seen);
         let mut out = output::Printer::new();
         for step in steps {
             match step.action {
                 Action::AlreadyDone => {}
-                _ if self.is_json => report::json(step, &self.obstacles, &common, &mut out),
+                _ if self.is_json => report::json(step, &self.blockers, &common, &mut out),
                 Action::Spared => {}
-                _ => report::plain(step, &self.obstacles, &mut out),
+                _ => report::plain(step, &self.blockers, &mut out),
             }
         }
         out.flush()
     }
 
-    /// The flags that select the keys and their values, and `--written`.
+    /// The flags that a printed command needs to select the same keys and values, including `--written`.
     fn choices(&self) -> Vec<String> {
         let switches = ["without-lease", "include-leased", "force"]
             .into_iter()
@@ -570,15 +565,15 @@ impl<'a> Undo<'a> {
         write::batch(&self.call.flags)
     }
 
-    /// Writes the plan, and reports what was done. A key is not listed if `shown` has its action.
+    /// Writes the plan, and reports what was done. `shown` has the actions that the user has already seen; a key is listed again only if its action has changed.
     async fn run(mut self, shown: &BTreeMap<Bytes, Action>) -> Result<(), Failure> {
         let (deletions, batch, resume, before) =
             (self.deletions(), self.batch(), self.command(), self.written.clone());
         let Undo { steps, rules, written, .. } = &mut self;
         let progress = deletions.write(steps, rules, batch, written, Some(&resume)).await?;
-        let outlasted = if progress.stop.is_none() { self.outlast_sweeps().await } else { Ok(()) };
+        let sweeps_result = if progress.stop.is_none() { self.wait_for_sweeps().await } else { Ok(()) };
         let has_written = self.written != before;
-        // The undo has happened, even if there is no way to describe its reverse.
+        // The undo has happened, so a failure to build the reverse command is only reported.
         let reverse = self.reverse().await.unwrap_or_else(|failure| {
             format!(
                 "The undo has written keys, but the command that reverses it cannot be printed: {}.\n",
@@ -588,18 +583,18 @@ impl<'a> Undo<'a> {
         let done = if progress.stop.is_some() { &self.steps[..progress.steps] } else { &self.steps[..] };
         self.list(done.iter().filter(|step| shown.get(&step.key) != Some(&step.action)))?;
         if progress.stop.is_none() || has_written {
-            self.say(&report::summary(done, self.to, true))?;
+            self.print_text(&report::summary(done, self.to, true))?;
         }
-        self.say(&reverse)?;
+        self.print_text(&reverse)?;
         if let Some(Failure { message, code }) = progress.stop {
             let (why, done, all) = (message.unwrap_or_default(), done.len() as i64, self.steps.len());
-            let how_far = format!("{} of {}", sheet::number(done), sheet::count(all, "key", "keys"));
+            let how_far = format!("{} of {}", human::number(done), human::count(all, "key", "keys"));
             return Err(Failure::new(
                 code,
                 format!("{why}; the undo stopped after {how_far}. To resume: {}", self.command()),
             ));
         }
-        outlasted?;
+        sweeps_result?;
         self.shortfall().map_or(Ok(()), Err)
     }
 }
@@ -618,7 +613,7 @@ impl Plan for Undo<'_> {
         self.check_quota().await
     }
 
-    /// Prints the plan. What it overwrites and deletes comes last, so that it is on the screen with the question.
+    /// Prints the plan. The keys that it overwrites or deletes come last, so that they are still on the screen at the prompt.
     fn show(&self) -> Result<(), Failure> {
         let mut steps = Vec::from_iter(&self.steps);
         // JSON keeps the order of writing.
@@ -628,10 +623,10 @@ impl Plan for Undo<'_> {
             });
         }
         self.list(steps.into_iter())?;
-        self.say(&report::summary(&self.steps, self.to, false))?;
-        self.say(&self.obstacles.summary())?;
+        self.print_text(&report::summary(&self.steps, self.to, false))?;
+        self.print_text(&self.blockers.summary())?;
         report::shortfall(&self.steps, self.seen)
-            .map_or(Ok(()), |keys| self.say(&format!("Not undone: {keys}.\n")))
+            .map_or(Ok(()), |keys| self.print_text(&format!("Not undone: {keys}.\n")))
     }
 
     /// The command that writes this plan, or the rest of it.
@@ -642,5 +637,5 @@ impl Plan for Undo<'_> {
 
 async fn is_compacted(cluster: &Cluster, revision: i64) -> bool {
     let read = RangeRequest { key: Bytes::from_static(b"\0"), revision, ..RangeRequest::default() };
-    cluster.ask(read).await.is_err_and(|error| error.is(api::Error::Compacted))
+    cluster.send(read).await.is_err_and(|error| error.is(api::Error::Compacted))
 }

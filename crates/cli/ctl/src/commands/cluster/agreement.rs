@@ -1,6 +1,6 @@
 //! Finds members that disagree on who is a member or who may write, for `status` and `check cluster`.
 //!
-//! It asks the members directly, so it works for etcd, which does not compare these itself.
+//! The comparison queries the members directly, so it also works for etcd, which does not compare its members itself.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use futures_util::future::join_all;
 
 use crate::connection::comparison::{Subject, compare};
 use crate::connection::link::Link;
-use crate::connection::survey::Survey;
-use crate::connection::survey::census::{Finding, Kind, Row};
+use crate::connection::scan::Scan;
+use crate::connection::scan::topology::{Finding, Kind, ServerRow};
 
 /// How long a member may take to respond or to catch up, and for how long another process must respond at a learner's URL.
-const PATIENCE: Duration = Duration::from_secs(2);
+const MAX_WAIT: Duration = Duration::from_secs(2);
 
 /// What the comparison has found.
 pub(super) struct Agreement {
@@ -23,17 +23,17 @@ pub(super) struct Agreement {
 }
 
 impl Agreement {
-    pub(super) async fn of(survey: &Survey) -> Agreement {
-        let rows = &survey.census.members;
-        let links = rows.iter().filter_map(|row| Some((row.name.clone(), survey.link(row).ok()?)));
+    pub(super) async fn of(scan: &Scan) -> Agreement {
+        let rows = &scan.topology.members;
+        let links = rows.iter().filter_map(|row| Some((row.name.clone(), scan.link(row).ok()?)));
         let voters = Vec::from_iter(links.filter(|(_, link)| !link.is_learner()));
-        // A member that is down may run etcd 3.4, unless the cluster has one of Cairn.
+        // The auth revision is read through the Raft log, and etcd 3.4 panics at that entry. A member that is down may run 3.4, which is ruled out only if some member runs Cairn.
         let may_log = voters.iter().any(|(_, link)| link.is_cairn)
             && !voters.iter().any(|(_, link)| link.status.version.starts_with("3.4."));
         let subjects = [Subject::Members, Subject::AuthRevision];
-        let subjects = if may_log && survey.anchor.has_quorum { &subjects[..] } else { &subjects[..1] };
+        let subjects = if may_log && scan.anchor.has_quorum { &subjects[..] } else { &subjects[..1] };
         let (comparison, mut findings) =
-            tokio::join!(compare(&voters, subjects, PATIENCE), misplaced_learners(rows, &voters));
+            tokio::join!(compare(&voters, subjects, MAX_WAIT), misplaced_learners(rows, &voters));
         for difference in &comparison.differences {
             let next_step = match difference.subject {
                 Subject::Members => Problem::MemberListsDiffer.next_step(),
@@ -52,38 +52,37 @@ impl Agreement {
         }
     }
 
-    /// The advice that replaces any to remove a member.
+    /// If the member lists differ, returns the advice that replaces any advice to remove a member.
     pub(super) fn next_step(&self) -> Option<&'static str> {
         self.lists_differ.then(|| Problem::MemberListsDiffer.next_step())
     }
 
-    /// Takes such advice out of the members' reports.
-    pub(super) fn correct_advice(&self, rows: &mut [Row]) {
-        for overview in rows.iter_mut().filter_map(|row| row.said.as_mut().ok()).filter(|_| self.lists_differ)
+    /// If the member lists differ, deletes the advice to replace a member from the members' reports.
+    pub(super) fn correct_advice(&self, rows: &mut [ServerRow]) {
+        for overview in rows.iter_mut().filter_map(|row| row.overview.as_mut().ok()).filter(|_| self.lists_differ)
         {
             advise_no_replacement(&mut overview.problems);
         }
     }
 }
 
-/// The learners that have never started, and at whose peer URL another member of this cluster responds. A member that was replaced does
-/// so too, but only until it learns of its removal.
-async fn misplaced_learners(rows: &[Row], voters: &[(String, Link)]) -> Vec<Finding> {
-    let is_misplaced = |learner: &Row, overview: &OverviewResponse| {
+/// Finds the learners that have never started, and at whose peer URL another member of this cluster responds. A member that was just replaced also responds there, but only until it learns of its removal, so the check is repeated after a pause.
+async fn misplaced_learners(rows: &[ServerRow], voters: &[(String, Link)]) -> Vec<Finding> {
+    let is_misplaced = |learner: &ServerRow, overview: &OverviewResponse| {
         let reaches_another =
             |peer: &Peer| peer.dial_failure.contains("to field mismatch") && !peer.is_repair_successor;
         overview.peers.iter().any(|peer| peer.id == learner.listed.id && reaches_another(peer))
     };
     let mut learners =
         Vec::from_iter(rows.iter().filter(|row| row.listed.is_learner && row.listed.name.is_empty()));
-    learners.retain(|learner| rows.iter().flat_map(|row| &row.said).any(|one| is_misplaced(learner, one)));
+    learners.retain(|learner| rows.iter().flat_map(|row| &row.overview).any(|one| is_misplaced(learner, one)));
     if learners.is_empty() {
         return Vec::new();
     }
-    tokio::time::sleep(PATIENCE).await;
+    tokio::time::sleep(MAX_WAIT).await;
     let later = join_all(voters.iter().map(|(_, link)| link.overview())).await;
     learners.retain(|learner| later.iter().flatten().any(|one| is_misplaced(learner, one)));
-    let finding = |learner: &Row| Finding {
+    let finding = |learner: &ServerRow| Finding {
         kind: Kind::Disagreement,
         name: learner.name.clone(),
         endpoint: learner.endpoint.clone(),

@@ -6,7 +6,8 @@ use api::cairnpb::MemoryBudget;
 use go_compat::json_string;
 
 use crate::base::output;
-use crate::base::sheet::{self, Sheet};
+use crate::base::human;
+use crate::base::table::Table;
 
 /// The most clients that are listed.
 const CLIENTS: usize = 10;
@@ -21,17 +22,17 @@ impl Budgets {
         let heads =
             [" member", "memory", "budget", "reserved", "waiting", "delayed", "refused", "canceled", " mode"];
         let row = |(name, budget): &(String, MemoryBudget)| {
-            let limit = if budget.limit == 0 { "no limit".to_owned() } else { sheet::size(budget.limit) };
+            let limit = if budget.limit == 0 { "no limit".to_owned() } else { human::size(budget.limit) };
             let mut row = vec![name.clone(), limit];
-            row.extend([budget.capacity, budget.reserved].map(sheet::size));
-            row.extend([budget.waiting, budget.delayed, budget.refused, budget.canceled].map(sheet::number));
-            row.push(sheet::name(&budget.mode));
+            row.extend([budget.capacity, budget.reserved].map(human::size));
+            row.extend([budget.waiting, budget.delayed, budget.refused, budget.canceled].map(human::number));
+            row.push(human::one_line(&budget.mode));
             row
         };
-        paragraph(&Sheet { rows: self.0.iter().map(row).collect(), ..Sheet::new(&heads) })
+        paragraph(&Table { rows: self.0.iter().map(row).collect(), ..Table::new(&heads) })
     }
 
-    /// Whether a request waits, or was refused recently.
+    /// Whether memory is short: a request is waiting for it, or was refused recently.
     pub(super) fn are_short(&self) -> bool {
         self.0.iter().any(|(_, budget)| budget.waiting > 0 || !budget.clients.is_empty())
     }
@@ -46,10 +47,10 @@ impl Budgets {
         };
         format!(
             "Memory budget: {} of {} reserved, {} waiting, {} refused\n",
-            sheet::size(sum(|budget| budget.reserved)),
-            sheet::size(sum(|budget| budget.capacity)),
-            sheet::number(sum(|budget| budget.waiting)),
-            sheet::number(sum(|budget| budget.refused)),
+            human::size(sum(|budget| budget.reserved)),
+            human::size(sum(|budget| budget.capacity)),
+            human::number(sum(|budget| budget.waiting)),
+            human::number(sum(|budget| budget.refused)),
         )
     }
 
@@ -63,12 +64,12 @@ impl Budgets {
         let rows = all.into_iter().take(CLIENTS).map(|(name, client)| {
             let user =
                 if client.user.is_empty() { String::new() } else { format!(" (user {})", client.user) };
-            let who = sheet::name(&format!("{}{user}", client.address));
-            vec![name.clone(), sheet::number(client.waiting), sheet::number(client.refused), who]
+            let who = human::one_line(&format!("{}{user}", client.address));
+            vec![name.clone(), human::number(client.waiting), human::number(client.refused), who]
         });
-        paragraph(&Sheet {
+        paragraph(&Table {
             rows: rows.collect(),
-            ..Sheet::new(&[" member", "waiting", "refused", " client"])
+            ..Table::new(&[" member", "waiting", "refused", " client"])
         })
     }
 
@@ -82,7 +83,7 @@ impl Budgets {
     }
 }
 
-/// Nothing for a table without rows.
-fn paragraph(sheet: &Sheet) -> String {
-    if sheet.rows.is_empty() { String::new() } else { format!("\n{}", sheet.plain()) }
+/// Formats a table after an empty line. A table without rows gives an empty string.
+fn paragraph(table: &Table) -> String {
+    if table.rows.is_empty() { String::new() } else { format!("\n{}", table.plain()) }
 }

@@ -1,6 +1,6 @@
-//! `check cluster`: tries what a cluster promises, without harm to what it holds.
+//! `check cluster`: tests the guarantees of a running cluster, without changing its data.
 //!
-//! All keys that it writes belong to a lease, so they go even if it is interrupted.
+//! All keys that the test writes have a lease, so they expire even if the command is interrupted.
 
 use std::time::{Duration, Instant};
 
@@ -16,46 +16,46 @@ use crate::base::client::Client;
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
 use crate::base::output::{self, Format, text};
-use crate::base::sheet;
+use crate::base::human;
 use crate::connection::cluster::Cluster;
 use crate::connection::comparison::keys::{self, Keys};
 use crate::connection::link::{Link, learner_refusal, reason};
-use crate::connection::survey::Survey;
-use crate::connection::survey::census;
-use crate::reading::moment::now;
+use crate::connection::scan::Scan;
+use crate::connection::scan::topology;
+use crate::reading::point_in_time::now;
 
-/// How often each member writes, and all are read.
+/// The number of rounds in the check of reads. In each round, every member gets a write, after which all members are read.
 const ROUNDS: usize = 3;
-/// The lease that must end, in seconds.
+/// The TTL of the lease whose expiry is tested, in seconds.
 const SHORT_LEASE: i64 = 2;
-/// How much later than after its time a lease may end: the leader looks twice a second, and deletes in batches.
+/// How long after its TTL a lease may expire. The leader checks leases twice a second, and deletes keys in batches.
 const LEASE_LATE: Duration = Duration::from_secs(3);
-/// The lease of all other keys, in seconds.
+/// The TTL of the lease of all other keys, in seconds.
 const LONG_LEASE: i64 = 120;
-/// How far clocks may lie apart, in milliseconds.
-const CLOCKS: i64 = 500;
+/// The largest accepted difference between the members' clocks, in milliseconds.
+const MAX_CLOCK_DIFFERENCE: i64 = 500;
 /// The 99th percentile of WAL syncs that a disk should reach, in milliseconds.
 const SYNC_TARGET: f64 = 16.0;
 /// How long members may be behind, or have hashes that cannot be compared.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// The advice for problems, whose texts have their next steps.
+const MAX_WAIT: Duration = Duration::from_secs(5);
+/// The advice for problems that members report. Their own texts already have the next steps.
 const MANUAL: &str = "docs/monitoring.md explains each problem under its name.";
 
 /// A member that responds.
 struct Member {
     name: String,
-    /// Whether the user named its endpoint.
+    /// Whether the member's endpoint is in `--endpoints`.
     is_named: bool,
     link: Link,
     overview: OverviewResponse,
-    /// The time of its clock less this machine's, and how wrong that may be, in milliseconds.
+    /// The offset of the member's clock from this machine's, and the uncertainty of that offset, in milliseconds.
     clock: (i64, i64),
 }
 
 /// What one of the checks has found.
-struct Finding {
+struct CheckResult {
     check: &'static str,
-    /// What was seen if nothing is wrong.
+    /// The text that is printed if the check passes.
     seen: String,
     wrong: Vec<String>,
     advice: &'static str,
@@ -65,44 +65,44 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     if let Some(word) = call.args.first() {
         return Err(Failure::args(format!("check cluster accepts only flags, not {word:?}")));
     }
-    let (cluster, survey) = Cluster::survey(&mut call).await?;
-    survey.require_one_cluster()?;
+    let (cluster, scan) = Cluster::scan(&mut call).await?;
+    scan.require_one_cluster()?;
     let output = cluster.output;
     if !matches!(output.format, Format::Simple | Format::Json) {
         return Err(Failure::args("check cluster supports only --write-out=simple or json"));
     }
-    if !survey.census.names_member {
+    if !scan.topology.names_member {
         return Err(Failure::new(
             ERROR,
             "this is a replica, and check cluster needs a member: add a voting member to --endpoints",
         ));
     }
-    let (mut members, answers) = reach(&cluster, &survey).await;
+    let (mut members, reachability) = reach(&cluster, &scan).await;
     let voters: Vec<&Member> = members.iter().filter(|member| !member.overview.is_learner).collect();
     // The lease is granted at a named endpoint. All other writes need it, so they fail in another cluster with the same IDs.
-    let why = || match answers.wrong.first() {
-        _ if survey.anchor.is_learner() => learner_refusal(&survey.anchor.endpoint, "write"),
+    let why = || match reachability.wrong.first() {
+        _ if scan.anchor.is_learner() => learner_refusal(&scan.anchor.endpoint, "write"),
         Some(why) => why.clone(),
         None => "--endpoints lists no voting member: add a voting member to --endpoints".to_owned(),
     };
     let first = voters.iter().find(|member| member.is_named).ok_or_else(|| Failure::new(ERROR, why()))?;
-    let trial = Trial { call: &call, prefix: prefix()? };
-    let mut findings = vec![answers];
-    findings.extend(surveyed(&survey));
-    let agreement = Agreement::of(&survey).await;
-    findings.extend((!agreement.findings.is_empty()).then(|| Finding {
+    let write_checks = WriteChecks { call: &call, prefix: prefix()? };
+    let mut findings = vec![reachability];
+    findings.extend(scan_findings(&scan));
+    let agreement = Agreement::of(&scan).await;
+    findings.extend((!agreement.findings.is_empty()).then(|| CheckResult {
         check: "agreement",
         seen: String::new(),
         wrong: agreement.findings.iter().map(ToString::to_string).collect(),
         advice: "Do not change members, users or roles until the members agree again.",
     }));
-    let granted = trial.ask(&first.link.client, LeaseGrantRequest { ttl: LONG_LEASE, id: 0 }).await;
+    let granted = write_checks.send(&first.link.client, LeaseGrantRequest { ttl: LONG_LEASE, id: 0 }).await;
     match &granted {
         Ok(lease) => {
-            let (reads, leases) = join(trial.reads(&voters, lease.id), trial.lease(first)).await;
+            let (reads, leases) = join(write_checks.reads(&voters, lease.id), write_checks.lease(first)).await;
             findings.extend([reads, leases]);
         }
-        Err(why) => findings.push(Finding {
+        Err(why) => findings.push(CheckResult {
             check: "writes",
             seen: String::new(),
             wrong: vec![format!("{} does not accept writes: {why}", first.name)],
@@ -113,11 +113,11 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
             },
         }),
     }
-    // The key of the reads still exists, which makes the hashes comparable even if the cluster has no other key.
+    // The data is compared while the key from the check of reads still exists. That makes the hashes comparable even if the cluster has no other key.
     let mut data = data(&voters, !findings[0].wrong.is_empty()).await;
     if let Ok(lease) = granted {
-        // It ends by itself otherwise.
-        let _ = trial.ask(&first.link.client, LeaseRevokeRequest { id: lease.id }).await;
+        // If the revocation fails, the lease expires by itself.
+        let _ = write_checks.send(&first.link.client, LeaseRevokeRequest { id: lease.id }).await;
     }
     // A learner refuses to hash its data.
     if voters.len() < members.len() && data.wrong.is_empty() {
@@ -125,12 +125,12 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     }
     data.advice = agreement.next_step().unwrap_or(data.advice);
     findings.push(data);
-    // The writes above count among the recent syncs.
-    let mut rows = survey.census.members.clone();
-    let fresh = join_all(rows.iter().map(async |row| survey.link(row).ok()?.overview().await.ok())).await;
+    // The overviews are fetched again, so that their sync latencies include the writes above.
+    let mut rows = scan.topology.members.clone();
+    let fresh = join_all(rows.iter().map(async |row| scan.link(row).ok()?.overview().await.ok())).await;
     for (row, own) in rows.iter_mut().zip(fresh).filter_map(|(row, own)| Some((row, own?))) {
         members.iter_mut().filter(|one| one.name == row.name).for_each(|one| one.overview = own.clone());
-        row.said = Ok(own);
+        row.overview = Ok(own);
     }
     // etcd reports neither its syncs nor its clock.
     let (measured, others): (Vec<&Member>, Vec<&Member>) =
@@ -150,7 +150,7 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
         ("backups", super::problems::encryption(&rows)),
         ("warning", untested.map(|note| format!("standbys not checked, {note}"))),
     ] {
-        findings.extend(seen.map(|seen| Finding { check, seen, wrong: Vec::new(), advice: "" }));
+        findings.extend(seen.map(|seen| CheckResult { check, seen, wrong: Vec::new(), advice: "" }));
     }
     agreement.correct_advice(&mut rows);
     super::problems::of(&rows).iter().for_each(|(names, problem)| add(&mut findings, names, problem));
@@ -165,11 +165,11 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     }
 }
 
-/// Adds a problem to the check that it belongs to. A warning fails none.
-fn add(findings: &mut Vec<Finding>, names: &str, problem: &Problem) {
+/// Adds a problem to the check that it belongs to. A warning does not make any check fail.
+fn add(findings: &mut Vec<CheckResult>, names: &str, problem: &Problem) {
     let text = format!("{names}: {}", problem.text);
     if problem.rank() == Severity::Warning {
-        return findings.push(Finding { check: "warning", seen: text, wrong: Vec::new(), advice: "" });
+        return findings.push(CheckResult { check: "warning", seen: text, wrong: Vec::new(), advice: "" });
     }
     let check = match Kind::ALL.iter().find(|kind| problem.is(**kind)) {
         Some(Kind::DiskSlow | Kind::DiskStalled | Kind::DiskNearlyFull) => "disks",
@@ -182,22 +182,22 @@ fn add(findings: &mut Vec<Finding>, names: &str, problem: &Problem) {
     let text = format!("{text} [{}: {}]", problem.severity, problem.name);
     match findings.iter_mut().find(|finding| finding.check == check) {
         Some(finding) => finding.wrong.push(text),
-        None => findings.push(Finding { check, seen: String::new(), wrong: vec![text], advice: MANUAL }),
+        None => findings.push(CheckResult { check, seen: String::new(), wrong: vec![text], advice: MANUAL }),
     }
 }
 
-/// Where the keys of this run are.
+/// A random prefix for the keys of this run.
 fn prefix() -> Result<String, Failure> {
     let random = getrandom::u64().map_err(|error| Failure::new(ERROR, error))?;
     Ok(format!("cairn-check/{random:016x}/"))
 }
 
-/// The findings of the survey, if there are any. A spare endpoint without a server harms nothing.
-fn surveyed(survey: &Survey) -> Option<Finding> {
-    let all = &survey.census.findings;
-    let (spare, wrong): (Vec<_>, Vec<_>) = all.iter().partition(|one| one.kind == census::Kind::Silent);
+/// Combines the findings of the scan into one check, if there are any. A named endpoint without a server is only mentioned, because it does no harm.
+fn scan_findings(scan: &Scan) -> Option<CheckResult> {
+    let all = &scan.topology.findings;
+    let (spare, wrong): (Vec<_>, Vec<_>) = all.iter().partition(|one| one.kind == topology::Kind::Unresponsive);
     let wrong: Vec<String> = wrong.iter().map(ToString::to_string).collect();
-    (!spare.is_empty() || !wrong.is_empty()).then(|| Finding {
+    (!spare.is_empty() || !wrong.is_empty()).then(|| CheckResult {
         check: "survey",
         seen: Vec::from_iter(spare.iter().map(|one| one.text.as_str())).join("; "),
         wrong,
@@ -205,17 +205,17 @@ fn surveyed(survey: &Survey) -> Option<Finding> {
     })
 }
 
-/// Reads the clock of every member.
-async fn reach(cluster: &Cluster, survey: &Survey) -> (Vec<Member>, Finding) {
-    let greeted = join_all(survey.census.members.iter().map(|row| async move {
-        let greeting = async { greet(cluster, &row.name, survey.link(row)?).await };
-        greeting.await.map_err(|why| format!("{}: {why}", row.name))
+/// Reads the overview and the clock of every member. Returns the members that respond, and the result of that check.
+async fn reach(cluster: &Cluster, scan: &Scan) -> (Vec<Member>, CheckResult) {
+    let read = join_all(scan.topology.members.iter().map(|row| async move {
+        let reading = async { read_member(cluster, &row.name, scan.link(row)?).await };
+        reading.await.map_err(|why| format!("{}: {why}", row.name))
     }))
     .await;
-    let wrong: Vec<String> = greeted.iter().filter_map(|one| one.as_ref().err().cloned()).collect();
-    let all = greeted.len();
-    let members: Vec<Member> = greeted.into_iter().flatten().collect();
-    let finding = Finding {
+    let wrong: Vec<String> = read.iter().filter_map(|one| one.as_ref().err().cloned()).collect();
+    let all = read.len();
+    let members: Vec<Member> = read.into_iter().flatten().collect();
+    let finding = CheckResult {
         check: "members",
         seen: format!("{} of {all} respond", members.len()),
         wrong,
@@ -224,10 +224,10 @@ async fn reach(cluster: &Cluster, survey: &Survey) -> (Vec<Member>, Finding) {
     (members, finding)
 }
 
-async fn greet(cluster: &Cluster, name: &str, link: Link) -> Result<Member, String> {
-    let (before, asked) = (millis(), Instant::now());
+async fn read_member(cluster: &Cluster, name: &str, link: Link) -> Result<Member, String> {
+    let (before, started) = (millis(), Instant::now());
     let overview = link.overview().await.map_err(reason)?;
-    let took = i64::try_from(asked.elapsed().as_millis()).unwrap_or(i64::MAX);
+    let took = i64::try_from(started.elapsed().as_millis()).unwrap_or(i64::MAX);
     let clock = (overview.clock - before - took / 2, took / 2 + 1);
     let is_named = cluster.settings.endpoints.contains(&link.endpoint);
     Ok(Member { name: name.to_owned(), is_named, link, overview, clock })
@@ -239,25 +239,25 @@ fn millis() -> i64 {
 }
 
 /// The checks that write.
-struct Trial<'a> {
+struct WriteChecks<'a> {
     call: &'a Call,
     prefix: String,
 }
 
-impl Trial<'_> {
-    async fn ask<Q: UnaryRequest>(&self, client: &Client, question: Q) -> Result<Q::Response, String> {
-        client.ask(question, Some(tokio::time::Instant::now() + self.call.timeout())).await.map_err(reason)
+impl WriteChecks<'_> {
+    async fn send<Q: UnaryRequest>(&self, client: &Client, request: Q) -> Result<Q::Response, String> {
+        client.call(request, Some(tokio::time::Instant::now() + self.call.timeout())).await.map_err(reason)
     }
 
     async fn value(&self, member: &Member, key: &str) -> Result<Option<String>, String> {
         let found = self
-            .ask(&member.link.client, RangeRequest { key: key.to_owned().into(), ..Default::default() })
+            .send(&member.link.client, RangeRequest { key: key.to_owned().into(), ..Default::default() })
             .await?;
         Ok(found.kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).into_owned()))
     }
 
     /// Writes through each member, and reads through all.
-    async fn reads(&self, members: &[&Member], lease: i64) -> Finding {
+    async fn reads(&self, members: &[&Member], lease: i64) -> CheckResult {
         let key = format!("{}reads", self.prefix);
         let (mut seen, mut wrong, mut is_old) = (0, Vec::new(), false);
         for round in 0..ROUNDS {
@@ -269,7 +269,7 @@ impl Trial<'_> {
                     lease,
                     ..Default::default()
                 };
-                if let Err(why) = self.ask(&writer.link.client, put).await {
+                if let Err(why) = self.send(&writer.link.client, put).await {
                     wrong.push(format!("a write through {} failed: {why}", writer.name));
                     continue;
                 }
@@ -289,12 +289,12 @@ impl Trial<'_> {
                 }
             }
         }
-        // Each round may say the same.
+        // Several rounds may report the same failure.
         wrong.sort();
         wrong.dedup();
-        Finding {
+        CheckResult {
             check: "reads",
-            seen: format!("{} saw the newest write", sheet::count(seen, "read", "reads")),
+            seen: format!("{} saw the newest write", human::count(seen, "read", "reads")),
             wrong,
             advice: if is_old {
                 "A linearizable read must never be stale. Save the server logs of all members, and report \
@@ -307,7 +307,7 @@ impl Trial<'_> {
     }
 
     /// Grants a short lease with a key, and waits until the key is gone.
-    async fn lease(&self, member: &Member) -> Finding {
+    async fn lease(&self, member: &Member) -> CheckResult {
         let (seen, wrong) = match self.end_of_lease(member).await {
             Ok((ttl, lived, _)) if lived < ttl => (
                 String::new(),
@@ -328,7 +328,7 @@ impl Trial<'_> {
                 vec![format!("the test of a lease's expiry failed on {}: {why}", member.name)],
             ),
         };
-        Finding {
+        CheckResult {
             check: "leases",
             seen,
             wrong,
@@ -336,28 +336,28 @@ impl Trial<'_> {
         }
     }
 
-    /// Returns the time to live of a lease, how long it lived, and how much longer than the former that may be.
+    /// Returns the TTL of a new lease, how long its key existed, and by how much that time may exceed the TTL.
     async fn end_of_lease(&self, member: &Member) -> Result<(Duration, Duration, Duration), String> {
         let key = format!("{}lease", self.prefix);
-        let asked = Instant::now();
-        let granted = self.ask(&member.link.client, LeaseGrantRequest { ttl: SHORT_LEASE, id: 0 }).await?;
+        let started = Instant::now();
+        let granted = self.send(&member.link.client, LeaseGrantRequest { ttl: SHORT_LEASE, id: 0 }).await?;
         // The revocation, and the read that finds it, take about as long as the grant.
-        let slack = LEASE_LATE + 3 * asked.elapsed();
+        let slack = LEASE_LATE + 3 * started.elapsed();
         let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
         let put = PutRequest { key: key.clone().into(), lease: granted.id, ..Default::default() };
-        self.ask(&member.link.client, put).await?;
-        // Longer than that it is late in any case.
-        while self.value(member, &key).await?.is_some() && asked.elapsed() < ttl + 2 * slack {
+        self.send(&member.link.client, put).await?;
+        // The wait ends after twice the slack, because the lease is then late in any case.
+        while self.value(member, &key).await?.is_some() && started.elapsed() < ttl + 2 * slack {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        Ok((ttl, asked.elapsed(), slack))
+        Ok((ttl, started.elapsed(), slack))
     }
 }
 
 /// Compares the keys of all voters.
-async fn data(members: &[&Member], lacks_members: bool) -> Finding {
-    let passed = |seen| Finding { check: "data", seen, wrong: Vec::new(), advice: "" };
-    let failed = |wrong, advice| Finding { check: "data", seen: String::new(), wrong: vec![wrong], advice };
+async fn data(members: &[&Member], lacks_members: bool) -> CheckResult {
+    let passed = |seen| CheckResult { check: "data", seen, wrong: Vec::new(), advice: "" };
+    let failed = |wrong, advice| CheckResult { check: "data", seen: String::new(), wrong: vec![wrong], advice };
     if members.len() < 2 {
         return match lacks_members {
             true => failed(
@@ -368,7 +368,7 @@ async fn data(members: &[&Member], lacks_members: bool) -> Finding {
         };
     }
     let links = Vec::from_iter(members.iter().map(|member| (member.name.clone(), member.link.clone())));
-    match keys::compare(&links, PATIENCE).await {
+    match keys::compare(&links, MAX_WAIT).await {
         Keys::Same { revision } => {
             passed(format!("{} members have the same data at revision {revision}", members.len()))
         }
@@ -388,13 +388,13 @@ async fn data(members: &[&Member], lacks_members: bool) -> Finding {
     }
 }
 
-fn syncs(members: &[&Member]) -> Finding {
+fn syncs(members: &[&Member]) -> CheckResult {
     let p99s =
         Vec::from_iter(members.iter().map(|member| (member.name.as_str(), member.overview.log_sync_p99)));
-    Finding { check: "disks", seen: describe_syncs(&p99s), wrong: Vec::new(), advice: MANUAL }
+    CheckResult { check: "disks", seen: describe_syncs(&p99s), wrong: Vec::new(), advice: MANUAL }
 }
 
-/// Each member's 99th percentile, which is given in seconds, beside the target. Only a member's own problem fails the check.
+/// Formats each member's 99th percentile of WAL syncs, given in seconds, beside the target. Missing the target does not fail the check; only a problem that the member itself reports does.
 fn describe_syncs(p99s: &[(&str, f64)]) -> String {
     let (mut each, mut slow) = (Vec::new(), Vec::new());
     for &(name, seconds) in p99s {
@@ -412,33 +412,33 @@ fn describe_syncs(p99s: &[(&str, f64)]) -> String {
     format!("{measured}; above the target on {slow}, but this check fails only if syncs are often slow")
 }
 
-fn clocks(members: &[&Member]) -> Finding {
+fn clocks(members: &[&Member]) -> CheckResult {
     let slowest = members.iter().min_by_key(|member| member.clock.0);
     let fastest = members.iter().max_by_key(|member| member.clock.0);
     let (mut seen, mut wrong) = (String::new(), Vec::new());
     if let (Some(slow), Some(fast)) = (slowest, fastest) {
         let apart = fast.clock.0 - slow.clock.0;
-        let unsure = fast.clock.1 + slow.clock.1;
-        if apart - unsure > CLOCKS {
+        let uncertainty = fast.clock.1 + slow.clock.1;
+        if apart - uncertainty > MAX_CLOCK_DIFFERENCE {
             wrong.push(format!(
                 "the clock of {} is {apart} ms ahead of the clock of {}",
                 fast.name, slow.name
             ));
         }
-        seen = format!("the members' clocks differ by at most {} ms", apart + unsure);
+        seen = format!("the members' clocks differ by at most {} ms", apart + uncertainty);
     }
-    Finding { check: "clocks", seen, wrong, advice: Kind::ClocksDiffer.next_step() }
+    CheckResult { check: "clocks", seen, wrong, advice: Kind::ClocksDiffer.next_step() }
 }
 
 /// Checks the certificates that no member reports: those that a proxy or etcd presents, and the files of this command.
-async fn certificates(call: &Call, members: &[Member]) -> Finding {
+async fn certificates(call: &Call, members: &[Member]) -> CheckResult {
     let presented = join_all(members.iter().map(|member| member.link.client.certificate_end())).await;
     let uses_tls = presented.iter().any(Option::is_some);
     let (mut served, mut known, mut unreported) = (Vec::new(), Vec::new(), Vec::new());
     for (Member { name, overview, .. }, presented) in members.iter().zip(presented) {
         let reported = overview.certificates.as_ref().map_or(&[][..], |all| &all.expiries);
         served.extend(reported.iter().map(|one| (one.time, format!("{} on {name}", one.description))));
-        // A proxy can present another one.
+        // A proxy in front of the member can present another certificate than the member reports.
         let other = presented.filter(|time| reported.iter().all(|one| one.time != *time));
         known.extend(other.map(|time| (time, format!("certificate at the client address of {name}"))));
         unreported.extend(overview.certificates.is_none().then_some(name.as_str()));
@@ -449,10 +449,10 @@ async fn certificates(call: &Call, members: &[Member]) -> Finding {
     let own = tls::CertificateFiles::of(&own).expiries(now());
     known.extend(own.iter().map(|one| (one.time, format!("command's own {one}"))));
     let describe =
-        |(time, name): &(i64, String)| format!("{}, of the {}", sheet::time(*time), sheet::name(name));
+        |(time, name): &(i64, String)| format!("{}, of the {}", human::time(*time), human::one_line(name));
     let of_servers = served.iter().chain(&known[..known.len() - own.len()]).min();
     let mut seen = match (served.iter().chain(&known).min(), of_servers) {
-        // An operator who has renewed the members' certificates looks for their new date.
+        // If the command's own certificate expires first, the members' date is shown too, because an operator who has renewed their certificates looks for it.
         (Some(first), Some(other)) if first.0 < other.0 => {
             format!("the earliest expiry is {}; on the members it is {}", describe(first), describe(other))
         }
@@ -465,7 +465,7 @@ async fn certificates(call: &Call, members: &[Member]) -> Finding {
     let expiries =
         known.into_iter().map(|(time, description)| CertificateExpiry { description, time }).collect();
     let problems = of_certificates(&Certificates { expiries, ..Default::default() }, now());
-    Finding {
+    CheckResult {
         check: "certificates",
         seen,
         wrong: problems.into_iter().map(|one| one.text).collect(),
@@ -473,9 +473,9 @@ async fn certificates(call: &Call, members: &[Member]) -> Finding {
     }
 }
 
-fn plain(findings: &[Finding]) -> String {
+fn plain(findings: &[CheckResult]) -> String {
     let mut lines = String::new();
-    for Finding { check, seen, wrong, advice } in findings {
+    for CheckResult { check, seen, wrong, advice } in findings {
         if wrong.is_empty() {
             lines += &format!("ok     {check}: {seen}\n");
             continue;
@@ -486,8 +486,8 @@ fn plain(findings: &[Finding]) -> String {
     lines
 }
 
-fn json(findings: &[Finding]) -> String {
-    let each = findings.iter().map(|Finding { check, seen, wrong, advice }| {
+fn json(findings: &[CheckResult]) -> String {
+    let each = findings.iter().map(|CheckResult { check, seen, wrong, advice }| {
         let wrong: Vec<String> = wrong.iter().map(|wrong| json_string(wrong)).collect();
         let advice = if wrong.is_empty() { "" } else { advice };
         format!(

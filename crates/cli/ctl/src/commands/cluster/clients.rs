@@ -11,10 +11,11 @@ use crate::base::command::{Call, Command, Run, group};
 use crate::base::failure::Failure;
 use crate::base::flags::{flag, switch};
 use crate::base::output::{self, Format, line};
-use crate::base::sheet::{self, Sheet};
+use crate::base::human;
+use crate::base::table::Table;
 use crate::connection::cluster::Cluster;
-use crate::connection::everyone::{self, Responses};
-use crate::reading::moment;
+use crate::connection::broadcast::{self, Responses};
+use crate::reading::point_in_time;
 
 const HELP: &str = r#"Lists the connections to all members and replicas. With a key or a prefix, it
 lists only the connections that watch it, and counts only those watches.
@@ -38,7 +39,7 @@ pub(super) const COMMAND: Command = Command {
     ..Command::NONE
 };
 
-/// Longer keys lose their middle, since one of them would widen all rows. JSON has up to 256 bytes.
+/// The width of the column of keys. Longer keys lose their middle, since one long key would widen all rows. The JSON output has up to 256 bytes of each key.
 const KEYS_WIDTH: usize = 80;
 
 async fn clients(mut call: Call) -> Result<(), Failure> {
@@ -54,7 +55,7 @@ async fn clients(mut call: Call) -> Result<(), Failure> {
     let request = ClientsRequest { prefix, limit, whole_cluster: false };
     let lists_watches = call.flags.is_set("watches");
     let cluster = Cluster::connect_without_quorum(&mut call).await?;
-    let mut processes = cluster.reach_everyone().await?;
+    let mut processes = cluster.reach_members_and_replicas().await?;
     let Responses { by_name, missing, lacks_member } =
         Responses::of(&cluster, &mut processes, request.clone()).await?;
     let mut all = ClientsResponse { missing, ..ClientsResponse::default() };
@@ -67,14 +68,14 @@ async fn clients(mut call: Call) -> Result<(), Failure> {
         let json = || output::message("cairnpb.ClientsResponse", &all);
         table(&all.connections, lists_watches).show(&cluster.output, json)?;
     }
-    everyone::finish(&all.missing, lacks_member)
+    broadcast::finish(&all.missing, lacks_member)
 }
 
-/// For example `3 connections with 12 watches.`
+/// The line above the table, such as `3 connections with 12 watches.`
 fn headline(all: &ClientsResponse, prefix: &[u8]) -> String {
-    let connections = sheet::count(all.connection_count as usize, "connection", "connections");
-    let watches = sheet::count(all.watch_count as usize, "watch", "watches");
-    let of_keys = if prefix.is_empty() { String::new() } else { format!(" of {}", sheet::key(prefix)) };
+    let connections = human::count(all.connection_count as usize, "connection", "connections");
+    let watches = human::count(all.watch_count as usize, "watch", "watches");
+    let of_keys = if prefix.is_empty() { String::new() } else { format!(" of {}", human::key(prefix)) };
     let cut = match all.connections.len() {
         shown if (shown as i64) < all.connection_count => {
             format!(" The list ends after {shown}: raise --limit.")
@@ -84,26 +85,26 @@ fn headline(all: &ClientsResponse, prefix: &[u8]) -> String {
     format!("{connections} with {watches}{of_keys}.{cut}")
 }
 
-fn table(connections: &[ClientConnection], lists_watches: bool) -> Sheet {
-    let mut table = Sheet::new(&[
+fn table(connections: &[ClientConnection], lists_watches: bool) -> Table {
+    let mut table = Table::new(&[
         " address", " at", " user", "age", "requests", "watches", " behind", " note", " keys", " agent",
     ]);
-    let now = moment::now();
+    let now = point_in_time::now();
     for connection in connections {
         let client = connection.client.clone().unwrap_or_default();
         let rows = if lists_watches { connection.watches.len().max(1) } else { 1 };
         for watch in (0..rows).map(|at| connection.watches.get(at)) {
             table.rows.push(vec![
                 client.shown_address().to_owned(),
-                sheet::name(&connection.process),
-                sheet::name(&client.user),
+                human::one_line(&connection.process),
+                human::one_line(&client.user),
                 shown_duration(connection.age.max(1.0)),
-                sheet::number(connection.requests),
-                sheet::number(connection.watch_count),
+                human::number(connection.requests),
+                human::number(connection.watch_count),
                 watch.map(behind).unwrap_or_default(),
                 note(connection, now),
                 watch.map(|watch| shown_range(&watch.key, &watch.range_end)).unwrap_or_default(),
-                sheet::name(&client.user_agent),
+                human::one_line(&client.user_agent),
             ]);
         }
     }
@@ -112,8 +113,8 @@ fn table(connections: &[ClientConnection], lists_watches: bool) -> Sheet {
 
 fn behind(watch: &ClientWatch) -> String {
     match watch.behind_seconds {
-        ..1.0 => sheet::number(watch.behind),
-        seconds => format!("{} ({})", sheet::number(watch.behind), shown_duration(seconds)),
+        ..1.0 => human::number(watch.behind),
+        seconds => format!("{} ({})", human::number(watch.behind), shown_duration(seconds)),
     }
 }
 
@@ -129,11 +130,11 @@ fn note(connection: &ClientConnection, now: i64) -> String {
 /// A key, a prefix with a `*`, or the two ends of a range.
 pub(super) fn shown_range(key: &[u8], end: &[u8]) -> String {
     let whole = match (key, end) {
-        (_, []) => sheet::key(key),
+        (_, []) => human::key(key),
         ([] | [0], [0]) => "*".to_owned(),
-        _ if prefix_end(key) == end => sheet::key(key) + "*",
-        (_, [0]) => format!("from {}", sheet::key(key)),
-        _ => format!("{} to {}", sheet::key(key), sheet::key(end)),
+        _ if prefix_end(key) == end => human::key(key) + "*",
+        (_, [0]) => format!("from {}", human::key(key)),
+        _ => format!("{} to {}", human::key(key), human::key(end)),
     };
-    sheet::shortened(&whole, KEYS_WIDTH).into_owned()
+    human::shortened(&whole, KEYS_WIDTH).into_owned()
 }

@@ -1,4 +1,4 @@
-//! `check linearizability`: gives the crate `faulttest` etcdctl's connection flags, and the signals.
+//! `check linearizability`: runs the test in the crate `faulttest`, with etcdctl's connection flags and with signal handling.
 
 use faulttest::{NO_VERDICT, Options};
 use tokio::signal::unix::{SignalKind, signal};
@@ -34,14 +34,14 @@ async fn check(mut call: Call) -> Result<u8, Failure> {
     if !options.is_recorded {
         let external = if options.is_external { Some(settings::read(&mut call).await?) } else { None };
         let mut signals = Signals::catch()?;
-        // Not under `nohup`, which redirects the output.
+        // SIGHUP is caught only on a terminal. Under `nohup`, which redirects the output, it must stay ignored.
         let mut hangup = is_terminal().then(|| signal(SignalKind::hangup())).transpose()?;
         let interrupt = async {
             tokio::select! {
-                () = signals.come() => {}
+                () = signals.recv() => {}
                 Some(()) = async { hangup.as_mut()?.recv().await } => {}
             }
-            // A second signal does not wait for the cleanup.
+            // A second signal terminates the process without waiting for the cleanup.
             default_signals::restore();
         };
         faulttest::record(&options, external, Box::pin(interrupt)).await.map_err(failure)?;

@@ -11,10 +11,11 @@ use crate::base::command::{Call, Command, Run, group};
 use crate::base::failure::Failure;
 use crate::base::flags::flag;
 use crate::base::output::{self, Format, line};
-use crate::base::sheet::{self, Sheet};
+use crate::base::human;
+use crate::base::table::Table;
 use crate::connection::cluster::Cluster;
 use crate::connection::link::failure;
-use crate::reading::authors::Unasked;
+use crate::reading::authors::ReplicaAuthors;
 
 const HELP: &str = r#"Lists the locks and elections whose names begin with a prefix: first the holder
 or leader of each, and then the clients that wait, in their order.
@@ -42,15 +43,15 @@ async fn locks(mut call: Call) -> Result<(), Failure> {
     let limit = u32::try_from(call.flags.uint("limit")).unwrap_or(u32::MAX);
     let request = LocksRequest { prefix, limit };
     let cluster = Cluster::connect(&mut call).await?;
-    let mut found = cluster.ask(request.clone()).await.map_err(failure)?;
-    for other in Unasked::new(&cluster).ask(&mut found.unreachable, request).await {
+    let mut found = cluster.send(request.clone()).await.map_err(failure)?;
+    for other in ReplicaAuthors::new(&cluster).send(&mut found.unreachable, request).await {
         let known = other.locks.into_iter().flat_map(|lock| lock.waiters).filter(|one| one.author.is_some());
         let mut authors = BTreeMap::from_iter(known.map(|one| (one.create_revision, one.author)));
         for waiter in waiters(&mut found).filter(|one| one.author.is_none()) {
             waiter.author = authors.remove(&waiter.create_revision).flatten();
         }
     }
-    // A candidate of an election can proclaim anything, also a secret.
+    // The values are not shown, because a candidate of an election can proclaim anything, even a secret.
     waiters(&mut found).for_each(|waiter| waiter.value.clear());
     if found.locks.is_empty() && cluster.output.format == Format::Simple {
         line("No locks are held.")?;
@@ -64,7 +65,7 @@ async fn locks(mut call: Call) -> Result<(), Failure> {
         found
             .unreachable
             .iter()
-            .for_each(|one| eprintln!("Cannot get the clients that use {}", sheet::name(one)));
+            .for_each(|one| eprintln!("Cannot get the clients that use {}", human::one_line(one)));
     }
     cluster.finish()
 }
@@ -73,14 +74,14 @@ fn waiters(found: &mut LocksResponse) -> impl Iterator<Item = &mut Waiter> {
     found.locks.iter_mut().flat_map(|lock| &mut lock.waiters)
 }
 
-fn table(found: &LocksResponse) -> Sheet {
-    let mut table = Sheet::new(&[" name", " state", " since", " lease", "ttl", " client"]);
+fn table(found: &LocksResponse) -> Table {
+    let mut table = Table::new(&[" name", " state", " since", " lease", "ttl", " client"]);
     for lock in &found.locks {
         for (place, waiter) in lock.waiters.iter().enumerate() {
             table.rows.push(vec![
-                sheet::key(&lock.name),
+                human::key(&lock.name),
                 if place == 0 { "holder".to_owned() } else { format!("waiting ({place})") },
-                sheet::time(if place == 0 { lock.acquired_time } else { waiter.time }),
+                human::time(if place == 0 { lock.acquired_time } else { waiter.time }),
                 format!("{:016x}", waiter.lease),
                 if waiter.ttl < 0 { "-".to_owned() } else { format!("{}s", waiter.ttl) },
                 waiter.author.as_ref().map_or("unknown".to_owned(), client),
@@ -90,10 +91,10 @@ fn table(found: &LocksResponse) -> Sheet {
     table
 }
 
-/// For example `ann from 10.0.0.7 (grpc-go/1.71.0)`.
+/// Describes a client, for example as `ann from 10.0.0.7 (grpc-go/1.71.0)`.
 fn client(Author { user, address, user_agent }: &Author) -> String {
     let who = Vec::from_iter([user, address].into_iter().map(String::as_str).filter(|part| !part.is_empty()));
     let agent = user_agent.split(' ').next().filter(|agent| !agent.is_empty());
     let agent = agent.map(|agent| format!(" ({agent})")).unwrap_or_default();
-    sheet::name((who.join(" from ") + &agent).trim_start())
+    human::one_line((who.join(" from ") + &agent).trim_start())
 }

@@ -1,4 +1,4 @@
-//! The [diagnosis] of a survey's rows, for `status` and `check cluster`.
+//! Applies the [diagnosis] of problems to the rows of a scan, for `status` and `check cluster`.
 
 use std::collections::BTreeSet;
 
@@ -7,43 +7,43 @@ pub(super) use api::diagnosis::lacks_revocations;
 use api::diagnosis::{self, Report};
 use api::problems::Kind;
 
-use crate::connection::survey::census::Row;
+use crate::connection::scan::topology::ServerRow;
 
-fn report(row: &Row) -> Report<'_> {
+fn report(row: &ServerRow) -> Report<'_> {
     Report {
         id: row.listed.id,
         name: &row.name,
         peer_urls: &row.listed.peer_ur_ls,
-        said: row.said.as_ref().map_err(String::as_str),
+        overview: row.overview.as_ref().map_err(String::as_str),
         is_reachable: row.absence.is_none(),
     }
 }
 
-fn reports(rows: &[Row]) -> Vec<Report<'_>> {
+fn reports(rows: &[ServerRow]) -> Vec<Report<'_>> {
     rows.iter().map(report).collect()
 }
 
-/// Both sides report a wrong secret. The survey names the one that is wrong instead.
+/// Hides the problem `SecretDiffers`, which both sides of a connection report. The scan names the member with the wrong secret instead.
 fn is_shown(problem: &Problem) -> bool {
     !problem.is(Kind::SecretDiffers)
 }
 
-/// Each cause once, the worst first.
-pub(super) fn causes(rows: &[Row]) -> Vec<Cause> {
+/// The root causes of the problems, each once, the worst first.
+pub(super) fn causes(rows: &[ServerRow]) -> Vec<Cause> {
     let mut found = diagnosis::causes(&reports(rows));
     found.retain(|cause| cause.problem.as_ref().is_some_and(is_shown));
     found
 }
 
-/// Each problem once, with the names of those that have it, the worst first.
-pub(super) fn of(rows: &[Row]) -> Vec<(String, Problem)> {
+/// Each problem once, with the names of the servers that have it, the worst first.
+pub(super) fn of(rows: &[ServerRow]) -> Vec<(String, Problem)> {
     let reports = reports(rows);
     let mut found: Vec<(BTreeSet<String>, Problem)> = Vec::new();
     for (reporter, problem) in diagnosis::all(&reports).into_iter().filter(|(_, one)| is_shown(one)) {
         let subjects = diagnosis::subjects(reporter, &problem, &reports);
         let names = if subjects.is_empty() { vec![reporter] } else { subjects };
         let names = BTreeSet::from_iter(names.into_iter().map(str::to_owned));
-        // Members measure a tenant at different moments.
+        // Members measure a tenant's size at different times, so their texts differ although the problem is the same.
         let is_same = |known: &Problem| match problem.is(Kind::TenantNearlyFull) {
             true => (&known.name, &known.subject) == (&problem.name, &problem.subject),
             false => (&known.text, known.rank()) == (&problem.text, problem.rank()),
@@ -58,26 +58,26 @@ pub(super) fn of(rows: &[Row]) -> Vec<(String, Problem)> {
 }
 
 /// The problems that are listed under the member or replica with this name.
-pub(super) fn filed_under(name: &str, rows: &[Row]) -> Vec<Problem> {
+pub(super) fn filed_under(name: &str, rows: &[ServerRow]) -> Vec<Problem> {
     diagnosis::filed_under(name, &reports(rows)).into_iter().filter(is_shown).collect()
 }
 
-pub(super) fn answers(asked: &[Row]) -> impl Iterator<Item = &OverviewResponse> {
-    asked.iter().filter_map(|asked| asked.said.as_ref().ok())
+pub(super) fn overviews(rows: &[ServerRow]) -> impl Iterator<Item = &OverviewResponse> {
+    rows.iter().filter_map(|row| row.overview.as_ref().ok())
 }
 
-pub(super) fn leader(rows: &[Row]) -> Option<(&str, &OverviewResponse)> {
+pub(super) fn leader(rows: &[ServerRow]) -> Option<(&str, &OverviewResponse)> {
     diagnosis::leader(&reports(rows))
 }
 
-pub(super) fn most_revoked(rows: &[Row]) -> u64 {
+pub(super) fn most_revoked(rows: &[ServerRow]) -> u64 {
     diagnosis::most_revoked(&reports(rows))
 }
 
-/// Whether the leader encrypts its backups. None if it writes none.
-pub(super) fn encryption(rows: &[Row]) -> Option<String> {
+/// Describes whether the leader encrypts its backups. Returns `None` if the leader writes no backups.
+pub(super) fn encryption(rows: &[ServerRow]) -> Option<String> {
     let encrypts = |one: &OverviewResponse| one.backup.as_ref()?.is_encrypted;
-    let lacking = rows.iter().filter(|row| row.said.as_ref().is_ok_and(|own| encrypts(own) == Some(false)));
+    let lacking = rows.iter().filter(|row| row.overview.as_ref().is_ok_and(|own| encrypts(own) == Some(false)));
     let lacking = Vec::from_iter(lacking.map(|row| row.name.as_str())).join(" and ");
     let leader = leader(rows)?.1;
     Some(match encrypts(leader)? {
@@ -94,13 +94,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backups_are_called_encrypted_only_as_far_as_members_report_it() {
-        let row = |(member_id, is_encrypted)| Row {
+    fn backup_encryption_is_shown_as_members_report_it() {
+        let row = |(member_id, is_encrypted)| ServerRow {
             name: format!("m{member_id}"),
             endpoint: String::new(),
             absence: None,
             listed: Default::default(),
-            said: Ok(OverviewResponse {
+            overview: Ok(OverviewResponse {
                 header: Some(api::etcdserverpb::ResponseHeader { member_id, ..Default::default() }),
                 leader: 1,
                 backup: Some(api::cairnpb::Backup { is_encrypted, time: 1, ..Default::default() }),

@@ -1,4 +1,4 @@
-//! `replica promote`: turns a replica into a cluster, and waits until that serves.
+//! `replica promote`: turns a replica into a new cluster, and waits until that cluster serves. A *fence* makes the source cluster refuse writes. A *step* is the request for one action: to fence, promote or revert.
 
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
@@ -13,13 +13,13 @@ use tokio::time::{Instant, sleep};
 use crate::base::client::{Client, Error, Settings};
 use crate::base::command::Call;
 use crate::base::failure::{BAD_CONNECTION, ERROR, Failure};
-use crate::base::{output, sheet};
+use crate::base::{human, output};
 use crate::connection::cluster::wanted_cluster;
 use crate::connection::link::failure;
-use crate::connection::survey::{Survey, Surveyor};
+use crate::connection::scan::{Scan, ClusterScanner};
 
-/// The time for the step, and for the restart that follows it, unless `--command-timeout` is given.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// The time limit for a step, and for the restart that follows it, unless `--command-timeout` is given.
+const MAX_WAIT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(50);
 
 /// The pause between two attempts at a failover whose backups cannot be read.
@@ -29,18 +29,18 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
     let (action, force, wanted) = (action(&call)?, call.flags.is_set("force"), wanted_cluster(&call)?);
     let (intent, drop_writes) = (intent(&call)?, call.flags.is_set("drop-writes"));
     let (settings, output) = call.settings().await?;
-    let is_json = sheet::is_json(&output, "replica promote")?;
-    let mut surveyor = Surveyor::new(&call, settings.clone());
+    let is_json = output.is_json("replica promote")?;
+    let mut scanner = ClusterScanner::new(&call, settings.clone());
     let endpoint = match &settings.endpoints[..] {
         [endpoint] => endpoint.clone(),
         _ if action == Action::Revert => {
-            let survey = surveyor.survey().await?;
-            survey.require_one_cluster()?;
-            survey.anchor.endpoint
+            let scan = scanner.scan().await?;
+            scan.require_one_cluster()?;
+            scan.anchor.endpoint
         }
         _ => return Err(Failure::args("--endpoints must name exactly one replica".to_owned())),
     };
-    // A login needs a quorum, so the replica checks the password itself.
+    // A login needs a quorum, so the client does not log in. The request carries the password, and the replica checks it itself.
     let (user, password) = (settings.user.clone(), settings.password.clone());
     let report = |_: &FailedAttempt<'_>| {};
     let settings = Settings {
@@ -62,13 +62,13 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
     };
     let dry_run = if call.flags.is_set("planned") { Action::Planned } else { Action::Unplanned };
     let step = PromoteReplicaRequest { dry_run: dry_run.into(), ..request(action) };
-    let patience = if call.flags.is_given("command-timeout") { call.timeout() } else { PATIENCE };
+    let max_wait = if call.flags.is_given("command-timeout") { call.timeout() } else { MAX_WAIT };
 
-    if let Some(trouble) = client::explain(&settings, &endpoint).await {
-        return Err(Failure::new(BAD_CONNECTION, surveyor.inquire(&endpoint).await.unwrap_or(trouble)));
+    if let Some(cause) = client::explain(&settings, &endpoint).await {
+        return Err(Failure::new(BAD_CONNECTION, scanner.why_not_serving(&endpoint).await.unwrap_or(cause)));
     }
     let client = Client::connect(&settings).await.map_err(failure)?;
-    let before = client.ask(request(Action::Get), Some(Instant::now() + patience)).await.map_err(failure)?;
+    let before = client.call(request(Action::Get), Some(Instant::now() + max_wait)).await.map_err(failure)?;
     let header = before.header.unwrap_or_default();
     if let Some(wanted) = wanted.filter(|wanted| *wanted != header.cluster_id) {
         let found = header.cluster_id;
@@ -77,11 +77,11 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
             format!("{endpoint} belongs to cluster {found:x}, but this command is for cluster {wanted:x}"),
         ));
     }
-    let mut result = take_step(&client, &step, patience).await;
-    let can_ask = !is_json && io::stdin().is_terminal() && tty::stdout().is_terminal();
-    if can_ask && matches!(&result, Err(Error::Refused(status)) if status.message() == INTENT_NEEDED) {
-        let step = PromoteReplicaRequest { intent: ask_intent()?.into(), ..step };
-        result = take_step(&client, &step, patience).await;
+    let mut result = take_step(&client, &step, max_wait).await;
+    let can_prompt = !is_json && io::stdin().is_terminal() && tty::stdout().is_terminal();
+    if can_prompt && matches!(&result, Err(Error::Refused(status)) if status.message() == INTENT_NEEDED) {
+        let step = PromoteReplicaRequest { intent: prompt_for_intent()?.into(), ..step };
+        result = take_step(&client, &step, max_wait).await;
     }
     let mut response = result.map_err(|error| match error {
         _ if error.is_unavailable() || matches!(error, Error::Late) => Failure::new(
@@ -95,21 +95,21 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
         error => failure(error),
     })?;
     drop(client);
-    // Only a dry run: an emergency must not wait for members, or for a login.
+    // Only a dry run checks the source cluster's members, because a promotion in an emergency must not wait for them, or for a login.
     if action == Action::Get && response.promotion.is_none() {
-        surveyor.is_patient = false;
-        let survey = surveyor.glance(None).await;
-        if survey.as_ref().is_ok_and(|survey| survey.census.names_member) && response.checks.is_empty() {
+        scanner.waits_full_timeout = false;
+        let scan = scanner.scan_without_quorum(None).await;
+        if scan.as_ref().is_ok_and(|scan| scan.topology.names_member) && response.checks.is_empty() {
             return Err(Failure::new(
                 ERROR,
                 "the promotion would be refused: this is a member, not a replica; give a replica in \
                  --endpoints",
             ));
         }
-        response.checks.push(members(survey));
+        response.checks.push(members(scan));
     }
 
-    let until = Instant::now() + patience;
+    let until = Instant::now() + max_wait;
     while matches!(action, Action::Planned | Action::Unplanned) && response.promotion.is_none() {
         if Instant::now() > until {
             let advice = "Check its server log. The replica finishes the promotion at its next start; run \
@@ -125,7 +125,7 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
         sleep(POLL).await;
         let Ok(client) = Client::connect(&settings).await else { continue };
         let now =
-            client.ask(request(Action::Get), Some(Instant::now() + 10 * POLL + call.timeout())).await.ok();
+            client.call(request(Action::Get), Some(Instant::now() + 10 * POLL + call.timeout())).await.ok();
         let is_same =
             |now: &PromoteReplicaResponse| now.header.is_some_and(|now| now.member_id == header.member_id);
         response.promotion = now.filter(is_same).and_then(|now| now.promotion);
@@ -141,23 +141,23 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
     }
 }
 
-/// Requests a step. A failover whose backups cannot be read is retried for as long as `patience`.
+/// Requests a step. A failover whose backups cannot be read is retried for as long as `max_wait`.
 async fn take_step(
     client: &Client,
     step: &PromoteReplicaRequest,
-    patience: Duration,
+    max_wait: Duration,
 ) -> Result<PromoteReplicaResponse, Error> {
-    let until = Instant::now() + patience;
+    let until = Instant::now() + max_wait;
     let mut is_reported = false;
     loop {
-        match client.ask(step.clone(), Some(Instant::now() + patience)).await {
+        match client.call(step.clone(), Some(Instant::now() + max_wait)).await {
             Err(Error::Refused(status))
                 if step.intent() == Intent::Failover
                     && status.message().contains(BACKUPS_UNREADABLE)
                     && Instant::now() + BACKUPS_RETRY < until =>
             {
                 if !std::mem::replace(&mut is_reported, true) {
-                    eprintln!("retrying for {} s; {}", patience.as_secs(), tty::one_line(status.message()));
+                    eprintln!("retrying for {} s; {}", max_wait.as_secs(), tty::one_line(status.message()));
                 }
                 sleep(BACKUPS_RETRY).await;
             }
@@ -166,9 +166,9 @@ async fn take_step(
     }
 }
 
-/// The replica's members as clients see them from here. It refuses nothing: the replica decides.
-fn members(survey: Result<Survey, Failure>) -> PromotionCheck {
-    let (verdict, text) = match survey {
+/// Checks which members of the source cluster respond to this machine. The result is at most a warning, because only the replica can refuse a promotion.
+fn members(scan: Result<Scan, Failure>) -> PromotionCheck {
+    let (verdict, text) = match scan {
         Err(failure) => (
             Verdict::Warning,
             format!(
@@ -176,18 +176,18 @@ fn members(survey: Result<Survey, Failure>) -> PromotionCheck {
                 failure.message.unwrap_or_default()
             ),
         ),
-        Ok(Survey { census, .. }) => {
-            let all = census.members.len();
+        Ok(Scan { topology, .. }) => {
+            let all = topology.members.len();
             let mut parts =
-                vec![format!("{} of {all} respond to this machine", all - census.absences().count())];
-            parts.extend(census.absences().chain(census.findings.iter().map(ToString::to_string)));
+                vec![format!("{} of {all} respond to this machine", all - topology.absences().count())];
+            parts.extend(topology.absences().chain(topology.findings.iter().map(ToString::to_string)));
             (if parts.len() > 1 { Verdict::Warning } else { Verdict::Ok }, parts.join("; "))
         }
     };
     PromotionCheck { name: "members".to_owned(), verdict: verdict.into(), text }
 }
 
-/// A line for each check, or only for those with a warning.
+/// Formats a line for each check. Unless `all` is set, the checks that have passed are left out.
 fn checks(checks: &[PromotionCheck], all: bool) -> String {
     let line = |check: &PromotionCheck| {
         let verdict = match check.verdict() {
@@ -239,7 +239,7 @@ fn intent(call: &Call) -> Result<Intent, Failure> {
     }
 }
 
-fn ask_intent() -> Result<Intent, Failure> {
+fn prompt_for_intent() -> Result<Intent, Failure> {
     output::text(
         "The source cluster does not respond with a quorum. What is this promotion for?\n  \
          failover  The new cluster replaces the old one, which stops serving as soon as it reaches the new one.\n  \
@@ -256,7 +256,7 @@ fn ask_intent() -> Result<Intent, Failure> {
 }
 
 fn describe(action: Action, response: &PromoteReplicaResponse) -> String {
-    let (name, revision) = (sheet::name(&response.name), response.header.unwrap_or_default().revision);
+    let (name, revision) = (human::one_line(&response.name), response.header.unwrap_or_default().revision);
     let Promotion { is_planned, last_revision, age, first_revision, peer_urls, is_failover } =
         match (action, &response.promotion) {
             (Action::Get, _) => return format!("{name} has revision {revision}. Nothing was changed."),

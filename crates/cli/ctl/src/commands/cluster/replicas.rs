@@ -6,35 +6,35 @@ use api::cairnpb::{OverviewResponse, Replica};
 use api::diagnosis::replicas::{lag, newest};
 use futures_util::future::join_all;
 
-use super::problems::answers;
-use crate::base::sheet::{self, Sheet};
+use super::problems::overviews;
+use crate::base::human;
+use crate::base::table::Table;
 use crate::connection::cluster::Cluster;
-use crate::connection::survey::census::Row;
+use crate::connection::scan::topology::ServerRow;
 
-/// Asks the running replicas for their versions, where the reports in `rows` lack them. Cairn 0.8.0 neither sends a replica's
-/// version nor passes it on, and an upgrade begins with the replicas.
-pub(super) async fn add_versions(cluster: &Cluster, rows: &mut [Row]) {
-    let tree = Tree::new(answers(rows));
+/// Queries the running replicas for their versions, where the reports in `rows` lack them. Cairn 0.8.0 neither sends a replica's version nor passes it on, and an upgrade begins with the replicas.
+pub(super) async fn add_versions(cluster: &Cluster, rows: &mut [ServerRow]) {
+    let tree = Tree::new(overviews(rows));
     let lacking = tree.reports().filter(|one| one.is_current && one.cairn_version.is_empty());
-    let asked = lacking.map(async |replica| {
-        let named = answers(rows).find(|own| own.header.unwrap_or_default().member_id == replica.id);
+    let queries = lacking.map(async |replica| {
+        let named = overviews(rows).find(|own| own.header.unwrap_or_default().member_id == replica.id);
         let version = match named {
             Some(own) => own.cairn_version.clone(),
             None => cluster.reach_replica(replica).await.link.ok()?.overview().await.ok()?.cairn_version,
         };
         Some((replica.id, version))
     });
-    let versions = BTreeMap::from_iter(join_all(asked).await.into_iter().flatten());
-    for replica in rows.iter_mut().flat_map(|row| &mut row.said).flat_map(|own| &mut own.replicas) {
+    let versions = BTreeMap::from_iter(join_all(queries).await.into_iter().flatten());
+    for replica in rows.iter_mut().flat_map(|row| &mut row.overview).flat_map(|own| &mut own.replicas) {
         if let Some(version) = versions.get(&replica.id) {
             replica.cairn_version.clone_from(version);
         }
     }
 }
 
-/// All replicas that the overviews name, each by its newest report.
+/// All replicas that the overviews list, each with its newest report.
 pub(super) struct Tree<'a> {
-    /// By ID and name, since copies of a data directory share an ID.
+    /// The replicas by ID and name. The name is needed because copies of a data directory share an ID.
     replicas: BTreeMap<(u64, &'a str), &'a Replica>,
     /// The names of the members.
     members: BTreeMap<u64, &'a str>,
@@ -52,14 +52,14 @@ impl<'a> Tree<'a> {
         self.replicas.range((id, "")..).next().map(|(_, replica)| *replica).filter(|replica| replica.id == id)
     }
 
-    /// Each replica with its depth, below its source.
+    /// The replicas in the order of the tree, each after its source and with its depth.
     fn ordered(&self) -> Vec<(usize, &'a Replica)> {
         let mut left: Vec<&Replica> = self.replicas.values().copied().collect();
         left.sort_by(|one, other| other.name.cmp(&one.name));
         let is_root = |replica: &mut &Replica| self.find(replica.source_id).is_none();
         let mut stack: Vec<(usize, &Replica)> = left.extract_if(.., is_root).map(|root| (0, root)).collect();
         let mut ordered = Vec::new();
-        // Reports of different ages can form a circle, which has no root.
+        // Reports of different ages can form a cycle, which has no root. Any replica in it then serves as the root.
         while let Some((depth, replica)) = stack.pop().or_else(|| Some((0, left.pop()?))) {
             stack.extend(
                 left.extract_if(.., |child| child.source_id == replica.id).map(|child| (depth + 1, child)),
@@ -69,27 +69,27 @@ impl<'a> Tree<'a> {
         ordered
     }
 
-    /// None if there are no replicas.
-    pub(super) fn table(&self) -> Option<Sheet> {
+    /// Builds the table of replicas. Returns `None` if there are none.
+    pub(super) fn table(&self) -> Option<Table> {
         let mut table =
-            Sheet::new(&[" replica", " address", " source", "lag", "watchers", " version", " state"]);
+            Table::new(&[" replica", " address", " source", "lag", "watchers", " version", " state"]);
         for (depth, replica) in self.ordered() {
             let of_replica = self.find(replica.source_id).map(|source| source.name.as_str());
             let source = match of_replica.or(self.members.get(&replica.source_id).copied()) {
-                Some(name) => sheet::name(name),
+                Some(name) => human::one_line(name),
                 None if replica.source_id == 0 => "none".to_owned(),
                 None => format!("{:x}", replica.source_id),
             };
             table.rows.push(vec![
-                "  ".repeat(depth) + &sheet::name(&replica.name),
-                sheet::name(replica.client_urls.first().map_or("", String::as_str)),
+                "  ".repeat(depth) + &human::one_line(&replica.name),
+                human::one_line(replica.client_urls.first().map_or("", String::as_str)),
                 source,
                 lag(replica),
-                sheet::number(replica.watchers),
+                human::number(replica.watchers),
                 if replica.cairn_version.is_empty() {
                     "unknown".to_owned()
                 } else {
-                    sheet::name(&replica.cairn_version)
+                    human::one_line(&replica.cairn_version)
                 },
                 if replica.is_current { "current" } else { "not current" }.to_owned(),
             ]);

@@ -6,9 +6,10 @@ use crate::base::command::{Call, Command, Run, group};
 use crate::base::failure::Failure;
 use crate::base::flags::switch;
 use crate::base::output::{self, Format, text};
-use crate::base::sheet::{self, Sheet};
+use crate::base::human;
+use crate::base::table::Table;
 use crate::connection::cluster::Cluster;
-use crate::connection::everyone::{self, Responses};
+use crate::connection::broadcast::{self, Responses};
 
 const HELP: &str = r#"Shows the flags that are in force on each member and replica, wherever they were
 set. Without names, it lists those that differ or do not have their default.
@@ -32,7 +33,7 @@ pub(super) const COMMAND: Command = Command {
 
 async fn settings(mut call: Call) -> Result<(), Failure> {
     let cluster = Cluster::connect_without_quorum(&mut call).await?;
-    let mut processes = cluster.reach_everyone().await?;
+    let mut processes = cluster.reach_members_and_replicas().await?;
     let Responses { by_name, missing, lacks_member } =
         Responses::of(&cluster, &mut processes, SettingsRequest::default()).await?;
     let mut all = api::settings::compare(by_name, missing);
@@ -49,29 +50,29 @@ async fn settings(mut call: Call) -> Result<(), Failure> {
         text(&head(&all))?;
     }
     table(&all).show(&cluster.output, || output::message("cairnpb.SettingsResponse", &all))?;
-    everyone::finish(&all.missing, lacks_member)
+    broadcast::finish(&all.missing, lacks_member)
 }
 
-/// The verdict about the listed settings.
+/// The line above the table, which names the settings that differ.
 fn head(all: &SettingsResponse) -> String {
     let differing =
         Vec::from_iter(all.settings.iter().filter(|one| one.differs).map(|one| format!("--{}", one.name)));
     let processes = all.processes.join(", ");
     match differing.is_empty() {
         true => format!("Compared {processes}: no differences.\n\n"),
-        false => format!("Compared {processes}: differences in {}.\n\n", sheet::name(&differing.join(", "))),
+        false => format!("Compared {processes}: differences in {}.\n\n", human::one_line(&differing.join(", "))),
     }
 }
 
 /// A row for each value of each setting.
-fn table(all: &SettingsResponse) -> Sheet {
-    let mut table = Sheet::new(&[" setting", " on", " value"]);
+fn table(all: &SettingsResponse) -> Table {
+    let mut table = Table::new(&[" setting", " on", " value"]);
     for Setting { name, default_value, values, differs, .. } in &all.settings {
         for one in values {
             let is_everywhere = one.processes.len() == all.processes.len();
-            let value = if one.value.is_empty() { "not set".to_owned() } else { sheet::name(&one.value) };
+            let value = if one.value.is_empty() { "not set".to_owned() } else { human::one_line(&one.value) };
             table.rows.push(vec![
-                sheet::name(name) + if *differs { " !" } else { "" },
+                human::one_line(name) + if *differs { " !" } else { "" },
                 if is_everywhere { "all".to_owned() } else { one.processes.join(", ") },
                 value + if one.value == *default_value { " (default)" } else { "" },
             ]);

@@ -9,10 +9,11 @@ use crate::base::command::{Call, Command, Run, group};
 use crate::base::failure::Failure;
 use crate::base::flags::flag;
 use crate::base::output::{self, Format, text};
-use crate::base::sheet::{self, Sheet};
+use crate::base::human;
+use crate::base::table::Table;
 use crate::connection::cluster::Cluster;
-use crate::connection::everyone::{self, Responses};
-use crate::reading::moment::{self, Moment, Typed};
+use crate::connection::broadcast::{self, Responses};
+use crate::reading::point_in_time::{self, PointInTime, RevisionFlag};
 
 const HELP: &str = r#"Explains why requests are slow or fail. The first line names the main cause,
 such as a member's disk or CPU, a link, or a client's large lists. Further
@@ -54,34 +55,34 @@ async fn slow(mut call: Call) -> Result<(), Failure> {
     let limit = u32::try_from(call.flags.uint("limit")).unwrap_or(u32::MAX);
     let request = SlowRequest { seconds: period(&call)?, limit, whole_cluster: false };
     let cluster = Cluster::connect_without_quorum(&mut call).await?;
-    let mut processes = cluster.reach_everyone().await?;
+    let mut processes = cluster.reach_members_and_replicas().await?;
     let Responses { by_name, missing, lacks_member } =
         Responses::of(&cluster, &mut processes, request).await?;
     let responses = by_name.into_iter().map(|(_, response)| response);
     let all = api::slowness::explain(responses, missing, request.request_limit());
     let all = SlowResponse { processes: Vec::new(), ..all };
 
-    let is_for_people = matches!(cluster.output.format, Format::Simple | Format::Table);
-    if is_for_people {
-        // The listing of locks would wait for a leader, and for silent processes.
+    let is_human_readable = matches!(cluster.output.format, Format::Simple | Format::Table);
+    if is_human_readable {
+        // Locks are listed only if there is a leader and all servers have responded, because the request would otherwise wait for them.
         let is_whole =
             all.missing.is_empty() && all.findings.iter().all(|finding| finding.cause != "no-leader");
         let locks = if is_whole { contended_locks(&cluster).await } else { Vec::new() };
         text(&explanation(&all, locks))?;
     }
-    if !is_for_people || !all.requests.is_empty() {
+    if !is_human_readable || !all.requests.is_empty() {
         table(&all.requests).show(&cluster.output, || output::message("cairnpb.SlowResponse", &all))?;
     }
-    everyone::finish(&all.missing, lacks_member)
+    broadcast::finish(&all.missing, lacks_member)
 }
 
-/// The seconds since `--since`. 0 stands for the members' default.
+/// The seconds since the time in `--since`. 0 selects the members' default period.
 fn period(call: &Call) -> Result<u32, Failure> {
-    let now = moment::now();
-    match Typed::of(call, "since").map(|since| since.parse_at(now)).transpose()? {
+    let now = point_in_time::now();
+    match RevisionFlag::of(call, "since").map(|since| since.parse_at(now)).transpose()? {
         None => Ok(0),
-        Some(Moment::Time(time)) => Ok(u32::try_from(now - time.seconds).unwrap_or(u32::MAX).max(1)),
-        Some(Moment::Revision(_)) => {
+        Some(PointInTime::Time(time)) => Ok(u32::try_from(now - time.seconds).unwrap_or(u32::MAX).max(1)),
+        Some(PointInTime::Revision(_)) => {
             Err(Failure::args("--since needs a time with a unit, such as 30s or 10m"))
         }
     }
@@ -89,15 +90,15 @@ fn period(call: &Call) -> Result<u32, Failure> {
 
 /// A line for each of the locks with the most waiters. Their clients wait although no request is slow.
 async fn contended_locks(cluster: &Cluster) -> Vec<String> {
-    let mut locks = cluster.ask(LocksRequest::default()).await.unwrap_or_default().locks;
-    // The candidates of an election, which proclaim a value, wait by design.
+    let mut locks = cluster.send(LocksRequest::default()).await.unwrap_or_default().locks;
+    // Elections are left out, because their candidates wait by design. They are recognized by the value that a candidate proclaims.
     locks.retain(|lock| lock.waiters.len() > 1 && lock.waiters[0].value.is_empty());
     locks.sort_by_key(|lock| std::cmp::Reverse(lock.waiters.len()));
     let line = |lock: &Lock| {
-        let waiters = sheet::count(lock.waiters.len() - 1, "client waits", "clients wait");
+        let waiters = human::count(lock.waiters.len() - 1, "client waits", "clients wait");
         let since = Some(lock.acquired_time).filter(|time| *time > 0);
-        let held = since.map(|time| format!(", which is held for {} s", (moment::now() - time).max(0)));
-        let name = sheet::key(&lock.name);
+        let held = since.map(|time| format!(", which is held for {} s", (point_in_time::now() - time).max(0)));
+        let name = human::key(&lock.name);
         format!(
             "Also: {waiters} for the lock {name}{}. `cairn locks` names the holder.",
             held.unwrap_or_default()
@@ -110,11 +111,11 @@ async fn contended_locks(cluster: &Cluster) -> Vec<String> {
 fn explanation(all: &SlowResponse, locks: Vec<String>) -> String {
     let mut lines = vec![all.summary.clone()];
     for (place, finding) in all.findings.iter().enumerate() {
-        // The summary has the text of the first.
+        // The summary already has the text of the first finding.
         match finding.ended {
             _ if place == 0 => {}
             0 => lines.push(format!("Also: {}", finding.text)),
-            ended => lines.push(format!("Last seen at {}: {}", sheet::time(ended), finding.text)),
+            ended => lines.push(format!("Last seen at {}: {}", human::time(ended), finding.text)),
         }
         lines.push(format!("  Next step: {}", finding.next_step));
     }
@@ -128,18 +129,18 @@ fn explanation(all: &SlowResponse, locks: Vec<String>) -> String {
     let share = format!(
         "In the last {}, {} of {} lasted {} or longer.",
         shown_duration(all.seconds),
-        sheet::number(all.slow_count),
-        sheet::count(all.request_count as usize, "request", "requests"),
+        human::number(all.slow_count),
+        human::count(all.request_count as usize, "request", "requests"),
         shown_duration(SLOW_REQUEST.as_secs_f64())
     );
-    // Keys, user agents and errors come from clients.
-    let findings: String = lines.iter().map(|line| sheet::name(line) + "\n").collect();
+    // The lines are escaped, because they contain keys, user agents and errors that come from clients.
+    let findings: String = lines.iter().map(|line| human::one_line(line) + "\n").collect();
     format!("{findings}\n{share}\n")
 }
 
-fn table(requests: &[TimedRequest]) -> Sheet {
+fn table(requests: &[TimedRequest]) -> Table {
     let mut table =
-        Sheet::new(&[" ended", "took", " stages", " at", " method", "size", " result", " keys", " client"]);
+        Table::new(&[" ended", "took", " stages", " at", " method", "size", " result", " keys", " client"]);
     for request in requests {
         let stages = request.stages.unwrap_or_default().ranked().into_iter();
         let shown = stages
@@ -150,17 +151,17 @@ fn table(requests: &[TimedRequest]) -> Sheet {
             1 => shown_range(&request.key, &request.range_end),
             all => format!("{} and {} more", shown_range(&request.key, &request.range_end), all - 1),
         };
-        let time = sheet::time(request.time);
+        let time = human::time(request.time);
         table.rows.push(vec![
             time.split_once(' ').map_or(&time[..], |(_, clock)| clock).to_owned(),
             shown_duration(request.seconds),
             Vec::from_iter(shown).join(", "),
-            sheet::name(&request.process),
-            sheet::name(&request.method),
-            sheet::size(request.bytes),
-            sheet::name(if request.error.is_empty() { &request.code } else { &request.error }),
+            human::one_line(&request.process),
+            human::one_line(&request.method),
+            human::size(request.bytes),
+            human::one_line(if request.error.is_empty() { &request.code } else { &request.error }),
             keys,
-            request.client.as_ref().map(|client| sheet::name(&client.to_string())).unwrap_or_default(),
+            request.client.as_ref().map(|client| human::one_line(&client.to_string())).unwrap_or_default(),
         ]);
     }
     table

@@ -10,56 +10,57 @@ use timespec::Time;
 
 use super::agreement::Agreement;
 use super::budget::Budgets;
-use super::problems::{answers, encryption, leader};
+use super::problems::{overviews, encryption, leader};
 use super::replicas::{self, Tree};
 use super::{standbys, tenant};
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
 use crate::base::output::{self, Format, text};
-use crate::base::sheet::{self, Sheet};
+use crate::base::human;
+use crate::base::table::Table;
 use crate::base::terminal;
 use crate::connection::cluster::Cluster;
 use crate::connection::link::failure;
-use crate::connection::survey::census::{Census, Finding, Row};
-use crate::reading::moment;
+use crate::connection::scan::topology::{Topology, Finding, ServerRow};
+use crate::reading::point_in_time;
 
 pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
     if let Some(word) = call.args.first() {
         return Err(Failure::args(format!("status accepts only flags, not {word:?}")));
     }
-    let (cluster, survey) = Cluster::survey(&mut call).await?;
+    let (cluster, scan) = Cluster::scan(&mut call).await?;
     if matches!(cluster.output.format, Format::Fields | Format::Protobuf) {
-        return Err(sheet::unsupported());
+        return Err(Table::unsupported_format());
     }
-    // A missing permission is an error of the command, not the silence of every member.
+    // The overview is requested first, so that a missing permission fails the command, instead of making every member look unresponsive.
     let first = cluster.link().overview().await.map_err(failure)?;
-    let Census { members, replicas, names_member, findings } = &survey.census;
+    let Topology { members, replicas, names_member, findings } = &scan.topology;
     let mut rows = [&members[..], replicas].concat();
     let untested = standbys::examine(&cluster.settings, &mut rows).await;
     replicas::add_versions(&cluster, &mut rows).await;
-    let agreement = Agreement::of(&survey).await;
+    let agreement = Agreement::of(&scan).await;
     agreement.correct_advice(&mut rows);
     let findings = &[&agreement.findings[..], findings].concat();
     let (members, replicas) = rows.split_at(members.len());
-    let (mut asked, beside) = match names_member {
+    let (mut servers, beside) = match names_member {
         true => (members.to_vec(), replicas),
-        // The members' client ports may be closed to the site of a replica.
+        // Only replicas are named, and no member responds. The members are not reported as down, because their client ports may be closed to the replica's site.
         false if members.iter().all(|row| row.absence.is_some()) => (replicas.to_vec(), &[][..]),
         false => (replicas.to_vec(), members),
     };
-    let outage = outage(&cluster, &first, &asked).await;
+    let outage = outage(&cluster, &first, &servers).await;
     if cluster.output.format == Format::Json {
-        output::line(&json(&asked, findings))?;
+        output::line(&json(&servers, findings))?;
     } else {
         let width = terminal::width().filter(|_| cluster.output.format == Format::Simple);
-        width.inspect(|width| shorten_names(&mut asked, *width));
-        text(&head(&asked))?;
+        width.inspect(|width| shorten_names(&mut servers, *width));
+        text(&head(&servers))?;
         match width {
-            Some(width) => text(&fitted_table(&asked, width))?,
-            None => table(&asked).show(&cluster.output, String::new)?,
+            Some(width) => text(&fitted_table(&servers, width))?,
+            None => table(&servers).show(&cluster.output, String::new)?,
         }
-        let all = [&asked[..], beside].concat();
-        if let Some(replicas) = Tree::new(answers(&all)).table() {
+        let all = [&servers[..], beside].concat();
+        if let Some(replicas) = Tree::new(overviews(&all)).table() {
             text("\n")?;
             replicas.show(&cluster.output, String::new)?;
         }
@@ -67,30 +68,30 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
             text(&format!("Standbys not checked, {note}\n"))?;
         }
         if !names_member {
-            text(&members_behind(members))?;
+            text(&source_members(members))?;
         }
-        tenant::show_fullest(&cluster, &Vec::from_iter(answers(&asked)))?;
-        let notes = backups(&asked) + &history(&asked) + &round_trips(&asked, width.is_some());
-        let budget = |one: &Row| Some((one.name.clone(), one.said.as_ref().ok()?.budget.clone()?));
-        let budgets = Budgets(asked.iter().filter_map(budget).collect());
-        // A terminal has no room for a table of zeros.
+        tenant::show_fullest(&cluster, &Vec::from_iter(overviews(&servers)))?;
+        let notes = backups(&servers) + &history(&servers) + &round_trips(&servers, width.is_some());
+        let budget = |one: &ServerRow| Some((one.name.clone(), one.overview.as_ref().ok()?.budget.clone()?));
+        let budgets = Budgets(servers.iter().filter_map(budget).collect());
+        // A terminal gets only a summary line unless memory is short, because the table would have only zeros.
         let (table, line) = match budgets.are_short() || terminal::width().is_none() {
             true => (budgets.members() + &budgets.clients(), String::new()),
             false => (String::new(), budgets.summary()),
         };
-        // etcdctl's commands lack --cluster, which comes first.
+        // The suggested commands include etcdctl's, which lack `--cluster`. That flag comes first in `cluster.flags`, and is cut off.
         let connection = cluster.flags.find(" --endpoints").map_or("", |at| &cluster.flags[at..]);
         text(&(table + &notes + &line + &problems(&all, findings, outage.as_deref(), connection)))?;
     }
-    survey.require_one_cluster()?;
+    scan.require_one_cluster()?;
     outage.map_or(Ok(()), |why| Err(Failure::new(ERROR, format!("the cluster cannot serve: {why}"))))
 }
 
-/// A line with the members of the cluster that a replica follows. After a move they are not those that the operator knows.
-fn members_behind(members: &[Row]) -> String {
-    let describe = |row: &Row| {
+/// Formats a line with the members of a replica's source cluster. After a promotion, they may be other members than the operator expects.
+fn source_members(members: &[ServerRow]) -> String {
+    let describe = |row: &ServerRow| {
         let note = if row.absence.is_some() { " (not reached)" } else { "" };
-        format!("{} at {}{note}", row.name, sheet::name(&row.listed.client_ur_ls.join(",")))
+        format!("{} at {}{note}", row.name, human::one_line(&row.listed.client_ur_ls.join(",")))
     };
     let named: Vec<String> = members.iter().map(describe).collect();
     if named.is_empty() {
@@ -101,11 +102,11 @@ fn members_behind(members: &[Row]) -> String {
 }
 
 /// Why the cluster cannot serve reads and writes through the named endpoints; none if it can.
-async fn outage(cluster: &Cluster, first: &OverviewResponse, asked: &[Row]) -> Option<String> {
+async fn outage(cluster: &Cluster, first: &OverviewResponse, servers: &[ServerRow]) -> Option<String> {
     if let Some(fence) = &first.fence {
         return Some(format!(
             "it is fenced for the promotion of replica {}, so it refuses writes",
-            sheet::name(&fence.replica_name)
+            human::one_line(&fence.replica_name)
         ));
     }
     if !cluster.has_quorum() && first.is_replica {
@@ -115,12 +116,12 @@ async fn outage(cluster: &Cluster, first: &OverviewResponse, asked: &[Row]) -> O
         ));
     }
     if !cluster.has_quorum() {
-        let why = if leader(asked).is_none() { "there is no leader, and " } else { "" };
+        let why = if leader(servers).is_none() { "there is no leader, and " } else { "" };
         return Some(format!("{why}{} cannot reach a quorum", cluster.link().endpoint));
     }
     // The overview of an etcd member has no alarms.
     let alarms = match first.cairn_version.is_empty() {
-        true => cluster.ask(AlarmRequest::default()).await.map(|list| list.alarms).unwrap_or_default(),
+        true => cluster.send(AlarmRequest::default()).await.map(|list| list.alarms).unwrap_or_default(),
         false => first.alarms.clone(),
     };
     let kinds = [
@@ -136,37 +137,37 @@ fn is_etcd(overview: &OverviewResponse) -> bool {
     overview.cairn_version.is_empty()
 }
 
-fn head(asked: &[Row]) -> String {
+fn head(servers: &[ServerRow]) -> String {
     // Only Cairn's members report the numbers of keys and leases.
-    let newest = answers(asked).max_by_key(|one| (!is_etcd(one), one.applied_index));
+    let newest = overviews(servers).max_by_key(|one| (!is_etcd(one), one.applied_index));
     let Some(newest) = newest else { return String::new() };
     let header = newest.header.unwrap_or_default();
-    let all = match asked.len() {
+    let all = match servers.len() {
         1 if newest.is_replica => "a replica".to_owned(),
         count if newest.is_replica => format!("{count} replicas"),
-        count => sheet::count(count, "member", "members"),
+        count => human::count(count, "member", "members"),
     };
-    let silent = asked.iter().filter(|asked| asked.said.is_err()).count();
-    let silent = if silent > 0 { format!(" ({silent} silent: no response)") } else { String::new() };
-    let leader = match leader(asked) {
+    let unresponsive = servers.iter().filter(|server| server.overview.is_err()).count();
+    let unresponsive = if unresponsive > 0 { format!(" ({unresponsive} silent: no response)") } else { String::new() };
+    let leader = match leader(servers) {
         Some((name, _)) => format!("{name} leads in term {}", header.raft_term),
         None if newest.leader == 0 => "there is no leader".to_owned(),
         None => format!("{:x} leads in term {}", newest.leader, header.raft_term),
     };
     let start =
-        format!("Cluster {:x}: {all}{silent}, {leader}\nRevision {}", header.cluster_id, header.revision);
+        format!("Cluster {:x}: {all}{unresponsive}, {leader}\nRevision {}", header.cluster_id, header.revision);
     if is_etcd(newest) {
         return start + "\n\n";
     }
     format!(
         "{start}, compacted to {}: {}, {}\n\n",
         newest.history.as_ref().map_or(newest.compact_revision, |history| history.floor),
-        sheet::count(usize::try_from(newest.keys).unwrap_or(0), "key", "keys"),
-        sheet::count(usize::try_from(newest.leases).unwrap_or(0), "lease", "leases"),
+        human::count(usize::try_from(newest.keys).unwrap_or(0), "key", "keys"),
+        human::count(usize::try_from(newest.leases).unwrap_or(0), "lease", "leases"),
     )
 }
 
-fn table(asked: &[Row]) -> Sheet {
+fn table(servers: &[ServerRow]) -> Table {
     let heads = [
         " member",
         " address",
@@ -181,43 +182,42 @@ fn table(asked: &[Row]) -> Sheet {
         "up",
         " version",
     ];
-    let newest = answers(asked).map(|one| one.committed_index).max().unwrap_or(0);
-    let mut sheet = Sheet::new(&heads);
-    sheet.rows = asked.iter().map(|asked| row(asked, newest)).collect();
-    sheet
+    let newest = overviews(servers).map(|one| one.committed_index).max().unwrap_or(0);
+    let mut table = Table::new(&heads);
+    table.rows = servers.iter().map(|server| row(server, newest)).collect();
+    table
 }
 
-/// Shortens the members' names if the table would need more than two parts, unless they could no longer be told apart. Host
-/// names lose their domain first.
-fn shorten_names(asked: &mut [Row], width: usize) {
+/// Shortens the members' names if the table would otherwise be split into more than two parts, unless the short names would be ambiguous. Host names lose their domain first.
+fn shorten_names(servers: &mut [ServerRow], width: usize) {
     // The width that the other columns need in each part.
     const BESIDE: usize = 65;
-    let most = width.max(80) - BESIDE;
-    let short = |Row { name, .. }: &Row| match name.split_once('.') {
-        Some((host, _)) if terminal::columns(name) > most => sheet::shortened(host, most).into_owned(),
-        _ => sheet::shortened(name, most).into_owned(),
+    let max_width = width.max(80) - BESIDE;
+    let short = |ServerRow { name, .. }: &ServerRow| match name.split_once('.') {
+        Some((host, _)) if terminal::columns(name) > max_width => human::shortened(host, max_width).into_owned(),
+        _ => human::shortened(name, max_width).into_owned(),
     };
-    if asked.iter().map(short).collect::<BTreeSet<_>>().len() == asked.len() {
-        asked.iter_mut().for_each(|one| one.name = short(one));
+    if servers.iter().map(short).collect::<BTreeSet<_>>().len() == servers.len() {
+        servers.iter_mut().for_each(|one| one.name = short(one));
     }
 }
 
-/// The table for a terminal. The addresses come last, where they can be shortened, and Cairn's version stands alone.
-fn fitted_table(asked: &[Row], width: usize) -> String {
-    let mut sheet = table(asked);
-    sheet.heads[1..].rotate_left(1);
-    for row in &mut sheet.rows {
+/// Formats the table for a terminal. The addresses move to the last column, where they can be shortened, and Cairn's version is shown without etcd's.
+fn fitted_table(servers: &[ServerRow], width: usize) -> String {
+    let mut table = table(servers);
+    table.heads[1..].rotate_left(1);
+    for row in &mut table.rows {
         if let Some(version) = row.last_mut() {
             version.truncate(version.find(" (").unwrap_or(version.len()));
         }
         row[1..].rotate_left(1);
     }
-    sheet.fitted(width)
+    table.fitted(width)
 }
 
-fn row(asked: &Row, newest: u64) -> Vec<String> {
-    let Ok(one) = &asked.said else {
-        let mut row = vec![asked.name.clone(), asked.endpoint.clone(), "silent".to_owned()];
+fn row(server: &ServerRow, newest: u64) -> Vec<String> {
+    let Ok(one) = &server.overview else {
+        let mut row = vec![server.name.clone(), server.endpoint.clone(), "silent".to_owned()];
         row.resize(12, String::new());
         return row;
     };
@@ -231,22 +231,22 @@ fn row(asked: &Row, newest: u64) -> Vec<String> {
     let behind = newest.saturating_sub(one.applied_index);
     let of_cairn = |cell: String| if is_etcd(one) { "-".to_owned() } else { cell };
     vec![
-        asked.name.clone(),
-        asked.endpoint.clone(),
+        server.name.clone(),
+        server.endpoint.clone(),
         role.to_owned(),
-        sheet::number(i64::try_from(behind).unwrap_or(i64::MAX)),
-        sheet::size(one.db_size),
-        sheet::size(one.db_size_in_use),
+        human::number(i64::try_from(behind).unwrap_or(i64::MAX)),
+        human::size(one.db_size),
+        human::size(one.db_size_in_use),
         match one.quota {
             // etcd 3.5 has a quota, but does not report it.
             0 => of_cairn("none".to_owned()),
             ..0 => "none".to_owned(),
-            quota => sheet::size(quota),
+            quota => human::size(quota),
         },
-        of_cairn(sheet::size(one.disk_free)),
-        of_cairn(sheet::number(one.connections)),
-        of_cairn(sheet::number(one.watchers)),
-        of_cairn(up(one.started)),
+        of_cairn(human::size(one.disk_free)),
+        of_cairn(human::number(one.connections)),
+        of_cairn(human::number(one.watchers)),
+        of_cairn(time_since(one.started)),
         match is_etcd(one) {
             true => format!("etcd {}", one.etcd_version),
             false => format!("{} (etcd {})", one.cairn_version, one.etcd_version),
@@ -254,9 +254,9 @@ fn row(asked: &Row, newest: u64) -> Vec<String> {
     ]
 }
 
-/// How long ago, in its two largest units.
-fn up(since: i64) -> String {
-    span((moment::now() - since).max(0))
+/// Formats the time since `since`, given in seconds since 1970, in its two largest units.
+fn time_since(since: i64) -> String {
+    span((point_in_time::now() - since).max(0))
 }
 
 fn span(seconds: i64) -> String {
@@ -268,15 +268,15 @@ fn span(seconds: i64) -> String {
     }
 }
 
-/// The range of the round trips between members, and a line for each member. A terminal gets those lines only if a member is far.
-fn round_trips(asked: &[Row], is_terminal: bool) -> String {
+/// Formats the range of the round-trip times between members, and a line for each member. A terminal gets the members' lines only if a round trip needs at least `FAR` microseconds.
+fn round_trips(servers: &[ServerRow], is_terminal: bool) -> String {
     const FAR: i64 = 10_000;
     let millis = |micros: i64| format!("{:.1}", micros as f64 / 1e3);
     let (mut times, mut lines) = (BTreeSet::new(), String::new());
-    for from in asked {
-        let links = asked.iter().filter_map(|to| {
+    for from in servers {
+        let links = servers.iter().filter_map(|to| {
             let peer = to
-                .seen_by(&from.said)
+                .seen_by(&from.overview)
                 .filter(|peer| peer.is_connected && peer.round_trip_microseconds > 0)?;
             times.insert(peer.round_trip_microseconds);
             Some(format!("{} ms to {}", millis(peer.round_trip_microseconds), to.name))
@@ -292,13 +292,13 @@ fn round_trips(asked: &[Row], is_terminal: bool) -> String {
 }
 
 /// The state of the backups, which only a leader that runs Cairn knows.
-fn backups(asked: &[Row]) -> String {
-    let Some((name, leader)) = leader(asked) else { return "\n".to_owned() };
+fn backups(servers: &[ServerRow]) -> String {
+    let Some((name, leader)) = leader(servers) else { return "\n".to_owned() };
     let state = match &leader.backup {
         None if is_etcd(leader) => {
             format!("\nBackups: none are written, because the leader {name} runs etcd\n")
         }
-        None if answers(asked).any(|one| one.backup.is_some()) => {
+        None if overviews(servers).any(|one| one.backup.is_some()) => {
             format!("\nBackups: none are written, because the leader {name} has no --backup-url\n")
         }
         None => "\nBackups: none are scheduled (set --backup-url to enable them)\n".to_owned(),
@@ -308,47 +308,47 @@ fn backups(asked: &[Row]) -> String {
         Some(backup) if backup.time == 0 => "\nBackups: this leader has written none yet\n".to_owned(),
         Some(backup) => restorable(backup),
     };
-    state + &encryption(asked).map(|words| format!("  {words}\n")).unwrap_or_default()
+    state + &encryption(servers).map(|words| format!("  {words}\n")).unwrap_or_default()
 }
 
 /// What can be restored, and whether a drill has proved it.
 fn restorable(backup: &Backup) -> String {
-    let (to, size) = (Time::local(backup.time), sheet::size(backup.size));
+    let (to, size) = (Time::local(backup.time), human::size(backup.size));
     let drill = match backup.drill_time {
         _ if backup.has_drill_failed => "the last restore drill failed".to_owned(),
         0 => "no restore drill yet".to_owned(),
-        time => format!("restore drill passed {} ago", up(time)),
+        time => format!("restore drill passed {} ago", time_since(time)),
     };
     let (from, first, last) = (Time::local(backup.oldest_time), backup.oldest_revision, backup.revision);
     format!("\nBackups: from {from} to {to}\n  revisions {first} to {last}; size {size}; {drill}\n")
 }
 
-/// The report of the member that asks for the most history, since it knows why it gets less.
-fn kept(asked: &[Row]) -> Option<(&OverviewResponse, &KeptHistory)> {
-    let reports = answers(asked).filter_map(|one| Some((one, one.history.as_ref()?)));
+/// The report on kept history of the member that requests the longest `--keep-history`, since that member knows why less is kept.
+fn kept(servers: &[ServerRow]) -> Option<(&OverviewResponse, &KeptHistory)> {
+    let reports = overviews(servers).filter_map(|one| Some((one, one.history.as_ref()?)));
     reports
         .max_by_key(|(one, history)| (history.asked_seconds, one.compact_revision, history.oldest_time > 0))
 }
 
-/// How far the kept history reaches, and why not further. Empty if none is kept or asked for.
-fn history(asked: &[Row]) -> String {
-    let Some((one, history)) = kept(asked) else { return String::new() };
+/// Describes how far back the kept history reaches, and why not further. Empty if no history is kept or requested.
+fn history(servers: &[ServerRow]) -> String {
+    let Some((one, history)) = kept(servers) else { return String::new() };
     let reach = match (one.compact_revision, history.oldest_time) {
         (..=0, _) => "complete".to_owned(),
         (revision, 0) => format!("back to revision {revision}"),
-        (revision, time) => format!("back to revision {revision}, {} ago", up(time)),
+        (revision, time) => format!("back to revision {revision}, {} ago", time_since(time)),
     };
     let wanted = match history.seconds.max(history.asked_seconds) {
-        // The floors of tenants keep versions too.
+        // Versions can be kept even without `--keep-history`, because each tenant has a compaction revision of its own.
         0 => "off".to_owned(),
         seconds => span(seconds),
     };
     let why =
         if history.shortfall.is_empty() { String::new() } else { format!(", but {}", history.shortfall) };
-    // Commands ask all members for a time.
-    let times_since = answers(asked).filter_map(|one| Some(one.history.as_ref()?.times_since)).min();
+    // Commands query all members for the revision at a time, so the earliest time that any member knows counts.
+    let times_since = overviews(servers).filter_map(|one| Some(one.history.as_ref()?.times_since)).min();
     let times = match times_since {
-        Some(time @ 1..) => format!(" (times are known only for the last {})", up(time)),
+        Some(time @ 1..) => format!(" (times are known only for the last {})", time_since(time)),
         _ => String::new(),
     };
     let heaviest = one.tenants.iter().find(|tenant| tenant.name == history.shortened_by);
@@ -356,46 +356,45 @@ fn history(asked: &[Row]) -> String {
         format!(
             "  tenant {} has most of the old key versions: {}\n",
             tenant.name,
-            sheet::size(tenant.old_bytes)
+            human::size(tenant.old_bytes)
         )
     });
     let reach = if one.compact_revision <= 0 && !times.is_empty() { "all revisions" } else { reach.as_str() };
     format!("History: {reach}{times}; --keep-history is {wanted}{why}\n{heaviest}")
 }
 
-/// What needs attention: critical causes, findings, the other causes. An outage is the verdict above them.
-fn problems(asked: &[Row], findings: &[Finding], outage: Option<&str>, connection: &str) -> String {
-    let causes = super::problems::causes(asked);
+/// Formats what needs attention: the critical causes, then the findings, then the other causes. An outage is reported above them.
+fn problems(servers: &[ServerRow], findings: &[Finding], outage: Option<&str>, connection: &str) -> String {
+    let causes = super::problems::causes(servers);
     let critical = causes
         .partition_point(|one| one.problem.as_ref().is_some_and(|one| one.rank() == Severity::Critical));
     let mut lines = Vec::from_iter(causes.into_iter().map(|cause| entry(cause, connection)));
     lines.splice(critical..critical, findings.iter().map(ToString::to_string));
-    lines.extend(asked.iter().filter(|row| row.said.is_ok()).filter_map(|row| {
+    lines.extend(servers.iter().filter(|row| row.overview.is_ok()).filter_map(|row| {
         Some(format!(
             "{}: The member is running, but cannot be reached directly by this command: {}",
             row.name,
             row.absence.as_ref()?
         ))
     }));
-    let verdict = outage.map(|why| format!("The cluster cannot serve: {why}.\n"));
-    match (verdict, lines.is_empty()) {
+    let headline = outage.map(|why| format!("The cluster cannot serve: {why}.\n"));
+    match (headline, lines.is_empty()) {
         (None, true) => "Nothing needs to be looked at.\n".to_owned(),
-        (Some(verdict), true) => format!("To be looked at:\n- {verdict}"),
-        (verdict, false) => {
-            format!("{}To be looked at:\n- {}\n", verdict.unwrap_or_default(), lines.join("\n- "))
+        (Some(headline), true) => format!("To be looked at:\n- {headline}"),
+        (headline, false) => {
+            format!("{}To be looked at:\n- {}\n", headline.unwrap_or_default(), lines.join("\n- "))
         }
     }
 }
 
-/// A cause with its details, and with its command unless that is this one or is in the text. A command of Cairn gets the flags of
-/// `connection`, or it would act on the default endpoint.
+/// Formats a cause with its details, and with the command that it suggests, unless that is `cairn status` or is already in the text. A `cairn` command gets the flags in `connection`, because it would otherwise act on the default endpoint.
 fn entry(cause: Cause, connection: &str) -> String {
     let names = cause.names().join(", ");
     let Cause { problem, details, .. } = cause;
     let Problem { name, severity, text, command, .. } = problem.unwrap_or_default();
     let tag = if name.is_empty() { String::new() } else { format!(" [{severity}: {name}]") };
     let details = String::from_iter(details.iter().map(|line| format!("\n  - {line}")));
-    // `ctl defrag` has a timeout of its own, and is for one member.
+    // `cairn ctl defrag` gets no flags, because it has its own timeout, and is meant for one member.
     let takes_flags = command.starts_with("cairn ") && !command.starts_with("cairn ctl ");
     let line = format!("{command}{}", if takes_flags { connection } else { "" });
     let (text, command) = match command.as_str() {
@@ -408,12 +407,12 @@ fn entry(cause: Cause, connection: &str) -> String {
     format!("{names}: {text}{tag}{details}{command}")
 }
 
-/// An entry for each row, with its findings among the advice, and an error for each other finding.
-fn json(rows: &[Row], findings: &[Finding]) -> String {
-    let mut asked = rows.to_vec();
-    for row in &mut asked {
+/// Formats a JSON array with an entry for each row, whose advice includes the row's findings. Each other finding becomes an entry with an error.
+fn json(rows: &[ServerRow], findings: &[Finding]) -> String {
+    let mut servers = rows.to_vec();
+    for row in &mut servers {
         let problems = super::problems::filed_under(&row.name, rows);
-        if let Ok(own) = &mut row.said {
+        if let Ok(own) = &mut row.overview {
             for replica in own.replicas.iter_mut().filter(|one| rows.iter().all(|row| row.name != one.name)) {
                 replica.problems = super::problems::filed_under(&replica.name, rows);
             }
@@ -422,27 +421,27 @@ fn json(rows: &[Row], findings: &[Finding]) -> String {
         }
     }
     for Finding { name, endpoint, text, .. } in findings.iter().cloned() {
-        match asked
+        match servers
             .iter_mut()
             .find(|row| row.name == name && row.endpoint == endpoint)
-            .map(|row| &mut row.said)
+            .map(|row| &mut row.overview)
         {
             Some(Ok(overview)) => overview.advice.push(text),
             Some(Err(why)) => *why += &format!("; {text}"),
             None => {
-                asked.push(Row { listed: Default::default(), name, endpoint, absence: None, said: Err(text) })
+                servers.push(ServerRow { listed: Default::default(), name, endpoint, absence: None, overview: Err(text) })
             }
         }
     }
-    let members = asked.iter().map(|asked| {
-        let said = match &asked.said {
+    let members = servers.iter().map(|server| {
+        let overview = match &server.overview {
             Ok(overview) => format!("\"overview\":{}", output::message("cairnpb.OverviewResponse", overview)),
             Err(why) => format!("\"error\":{}", json_string(why)),
         };
         format!(
-            "{{\"name\":{},\"endpoint\":{},{said}}}",
-            json_string(&asked.name),
-            json_string(&asked.endpoint)
+            "{{\"name\":{},\"endpoint\":{},{overview}}}",
+            json_string(&server.name),
+            json_string(&server.endpoint)
         )
     });
     format!("[{}]", members.collect::<Vec<_>>().join(","))
@@ -454,10 +453,10 @@ mod tests {
 
     #[test]
     fn backups_that_only_a_follower_would_write_are_a_problem() {
-        let member = |id: u64, version: &str, has_url: bool| Row {
+        let member = |id: u64, version: &str, has_url: bool| ServerRow {
             name: format!("m{id}"),
             endpoint: String::new(),
-            said: Ok(OverviewResponse {
+            overview: Ok(OverviewResponse {
                 header: Some(api::etcdserverpb::ResponseHeader { member_id: id, ..Default::default() }),
                 leader: 1,
                 cairn_version: version.to_owned(),
@@ -474,10 +473,10 @@ mod tests {
             ("1", false, false, "none are scheduled"),
             ("1", true, true, "none yet"),
         ] {
-            let asked = [member(1, version, on_leader), member(2, "1", on_follower)];
-            assert!(backups(&asked).contains(line), "{line}");
+            let servers = [member(1, version, on_leader), member(2, "1", on_follower)];
+            assert!(backups(&servers).contains(line), "{line}");
             assert_eq!(
-                problems(&asked, &[], None, "").contains("- m1: The leader m1 writes no backups"),
+                problems(&servers, &[], None, "").contains("- m1: The leader m1 writes no backups"),
                 on_follower && !on_leader
             );
         }
@@ -485,7 +484,7 @@ mod tests {
 
     #[test]
     fn five_healthy_members_fit_a_terminal_of_24_lines_and_80_columns() {
-        let (time, size) = (moment::now() - 4_000, 900 << 20);
+        let (time, size) = (point_in_time::now() - 4_000, 900 << 20);
         let backup = Backup {
             time,
             revision: 12_345_678,
@@ -496,10 +495,10 @@ mod tests {
             is_encrypted: Some(false),
             ..Backup::default()
         };
-        let member = |id: u64| Row {
+        let member = |id: u64| ServerRow {
             name: format!("ip-10-0-12-10{id}.eu-west-1.compute.internal"),
             endpoint: format!("https://cairn-{id}.cairn-headless.default.svc.cluster.local:2379"),
-            said: Ok(OverviewResponse {
+            overview: Ok(OverviewResponse {
                 header: Some(api::etcdserverpb::ResponseHeader { member_id: id, ..Default::default() }),
                 leader: 1,
                 cairn_version: "0.7.0".to_owned(),
@@ -521,21 +520,21 @@ mod tests {
             absence: None,
             listed: api::etcdserverpb::Member { id, ..Default::default() },
         };
-        let mut twins = [1, 2].map(|id| Row { name: format!("etcd.zone-{id}.example.com"), ..member(id) });
+        let mut twins = [1, 2].map(|id| ServerRow { name: format!("etcd.zone-{id}.example.com"), ..member(id) });
         shorten_names(&mut twins, 80);
         assert_eq!(twins[1].name, "etcd.zone-2.example.com");
-        let mut asked = [1, 2, 3, 4, 5].map(member);
-        shorten_names(&mut asked, 80);
-        assert_eq!(asked[4].name, "ip-10-0-12-105");
+        let mut servers = [1, 2, 3, 4, 5].map(member);
+        shorten_names(&mut servers, 80);
+        assert_eq!(servers[4].name, "ip-10-0-12-105");
         let budget = Budgets(vec![Default::default()]).summary();
-        let page = head(&asked)
-            + &fitted_table(&asked, 80)
-            + &backups(&asked)
-            + &round_trips(&asked, true)
+        let page = head(&servers)
+            + &fitted_table(&servers, 80)
+            + &backups(&servers)
+            + &round_trips(&servers, true)
             + &budget
-            + &problems(&asked, &[], None, "");
+            + &problems(&servers, &[], None, "");
         let all = "Round trips: 0.4 to 2.0 ms\n  from ip-10-0-12-101, 0.4 ms to ip-10-0-12-102\n";
-        assert!(round_trips(&asked, false).starts_with(all));
+        assert!(round_trips(&servers, false).starts_with(all));
         // One line is left for the prompt.
         assert!(page.lines().count() < 24 && page.lines().all(|line| line.chars().count() <= 80), "{page}");
         assert!(
@@ -545,11 +544,11 @@ mod tests {
     }
 
     #[test]
-    fn a_full_tenant_is_one_problem_although_members_measure_it_differently() {
-        let member = |percent: u32| Row {
+    fn a_full_tenant_is_reported_once_for_all_members() {
+        let member = |percent: u32| ServerRow {
             name: format!("m{percent}"),
             endpoint: String::new(),
-            said: Ok(OverviewResponse {
+            overview: Ok(OverviewResponse {
                 problems: ["a", "b"]
                     .map(|name| {
                         let text = format!("Tenant {name} has used {percent}%.");
@@ -571,12 +570,12 @@ mod tests {
     #[test]
     fn a_quota_that_etcd_does_not_report_is_not_shown_as_none() {
         for (cairn_version, quota, shown) in
-            [("", 0, "-"), ("", -1, "none"), ("0.7.0", 0, "none"), ("", 2 << 30, &sheet::size(2 << 30))]
+            [("", 0, "-"), ("", -1, "none"), ("0.7.0", 0, "none"), ("", 2 << 30, &human::size(2 << 30))]
         {
-            let member = Row {
+            let member = ServerRow {
                 name: String::new(),
                 endpoint: String::new(),
-                said: Ok(OverviewResponse {
+                overview: Ok(OverviewResponse {
                     cairn_version: cairn_version.to_owned(),
                     quota,
                     ..Default::default()
@@ -584,16 +583,16 @@ mod tests {
                 absence: None,
                 listed: Default::default(),
             };
-            let sheet = table(&[member]);
-            let column = sheet.heads.iter().position(|head| *head == "quota");
-            assert_eq!(column.map(|column| sheet.rows[0][column].as_str()), Some(shown));
+            let table = table(&[member]);
+            let column = table.heads.iter().position(|head| *head == "quota");
+            assert_eq!(column.map(|column| table.rows[0][column].as_str()), Some(shown));
         }
     }
 
     #[test]
     fn times_have_two_units() {
-        let now = moment::now();
-        let shown = [5, 65, 3_725, 90_000].map(|ago| up(now - ago));
+        let now = point_in_time::now();
+        let shown = [5, 65, 3_725, 90_000].map(|ago| time_since(now - ago));
         assert!(["5s", "6s"].contains(&shown[0].as_str()), "{shown:?}");
         assert_eq!(shown[2..], ["1h2m", "1d1h"]);
     }

@@ -17,9 +17,10 @@ use crate::base::command::{Call, Command, Run};
 use crate::base::failure::{ERROR, Failure};
 use crate::base::flags::text;
 use crate::base::output;
-use crate::base::sheet::{self, Sheet};
+use crate::base::human;
+use crate::base::table::Table;
 use crate::connection::cluster::Cluster;
-use crate::connection::link::{failure, is_unknown_call};
+use crate::connection::link::{failure, is_unknown_rpc};
 
 /// The most tenants that `status` lists.
 const FULLEST: usize = 10;
@@ -132,8 +133,8 @@ async fn set(mut call: Call) -> Result<(), Failure> {
         remove: false,
     };
     let cluster = connect(&mut call).await?;
-    let is_json = sheet::is_json(&cluster.output, "tenant set")?;
-    let known = cluster.ask(api::cairnpb::OverviewRequest {}).await.map_err(refusal)?.tenants;
+    let is_json = cluster.output.is_json("tenant set")?;
+    let known = cluster.send(api::cairnpb::OverviewRequest {}).await.map_err(refusal)?.tenants;
     let planned = Change::new(&Tenants::reported(&known), request)?;
     let steps = planned.steps(&user::read(&cluster, &planned).await.map_err(refusal)?)?;
     let changes_access = steps.iter().any(|step| !matches!(step, Step::Save(_)));
@@ -143,7 +144,7 @@ async fn set(mut call: Call) -> Result<(), Failure> {
     notes.iter().for_each(|note| eprintln!("{note}"));
     let tenant = shown?.after.unwrap_or_default();
     if !ends_with_separator(&tenant.prefix) {
-        let longer = sheet::key(&[&tenant.prefix, &b"2/"[..]].concat());
+        let longer = human::key(&[&tenant.prefix, &b"2/"[..]].concat());
         eprintln!(
             "The prefix ends with neither a slash nor a colon, so it also covers keys such as {longer}."
         );
@@ -161,7 +162,7 @@ async fn set(mut call: Call) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Takes the steps of a change, and collects what to tell the operator about them.
+/// Performs the steps of a change, and collects in `notes` the messages for the operator.
 async fn write(
     cluster: &Cluster,
     planned: &Change,
@@ -197,18 +198,18 @@ fn show_saved(response: &ChangeTenantResponse, is_json: bool) -> Result<(), Fail
         )
     })?;
     let Tenant { name, prefix, user, .. } = tenant;
-    let (shown, size, quota) = (sheet::key(prefix), sheet::size(tenant.bytes), sheet::size(tenant.quota));
+    let (shown, size, quota) = (human::key(prefix), human::size(tenant.bytes), human::size(tenant.quota));
     output::line(&if is_json {
         output::message("cairnpb.ChangeTenantResponse", response)
     } else {
-        let user = if user.is_empty() { "no user".to_owned() } else { format!("user {}", sheet::name(user)) };
+        let user = if user.is_empty() { "no user".to_owned() } else { format!("user {}", human::one_line(user)) };
         let rate = shown_rate(tenant).map(|rate| format!(", write rate {rate}")).unwrap_or_default();
         format!("Tenant {name}: prefix {shown}, {size} of {quota} ({}%), {user}{rate}", tenant.percent())
     })
 }
 
 fn shown_rate(tenant: &Tenant) -> Option<String> {
-    (tenant.write_rate > 0).then(|| format!("{}/s", sheet::size(tenant.write_rate)))
+    (tenant.write_rate > 0).then(|| format!("{}/s", human::size(tenant.write_rate)))
 }
 
 fn size(flag: &str, text: &str) -> Result<i64, Failure> {
@@ -220,7 +221,7 @@ async fn remove(mut call: Call) -> Result<(), Failure> {
     let [name] = &call.args[..] else { return Err(Failure::args("tenant remove needs one name")) };
     let request = ChangeTenantRequest { name: name.clone(), remove: true, ..ChangeTenantRequest::default() };
     let cluster = connect(&mut call).await?;
-    let is_json = sheet::is_json(&cluster.output, "tenant remove")?;
+    let is_json = cluster.output.is_json("tenant remove")?;
     let response = change(&cluster, request).await?;
     if is_json {
         return output::line(&output::message("cairnpb.ChangeTenantResponse", &response));
@@ -228,12 +229,12 @@ async fn remove(mut call: Call) -> Result<(), Failure> {
     let Tenant { name, prefix, user, .. } = response.before.unwrap_or_default();
     output::line(&format!(
         "Removed tenant {name}. The keys under {} were not deleted.",
-        sheet::key(&prefix)
+        human::key(&prefix)
     ))?;
     if user.is_empty() {
         return Ok(());
     }
-    let (user, role) = (sheet::name(&user), plan::role(&name));
+    let (user, role) = (human::one_line(&user), plan::role(&name));
     output::line(&format!("User {user} and role {role} still exist, but the user can no longer compact."))
 }
 
@@ -243,7 +244,7 @@ async fn list(mut call: Call) -> Result<(), Failure> {
     }
     take_login(&mut call)?;
     let cluster = Cluster::connect(&mut call).await?;
-    let own = cluster.ask(api::cairnpb::OverviewRequest {}).await.map_err(refusal)?;
+    let own = cluster.send(api::cairnpb::OverviewRequest {}).await.map_err(refusal)?;
     let all = OverviewResponse {
         header: own.header,
         history: own.history.clone(),
@@ -260,7 +261,7 @@ async fn list(mut call: Call) -> Result<(), Failure> {
     cluster.finish()
 }
 
-/// Makes `--login` the global `--user`. That of `tenant set` is dropped, so read it first.
+/// Moves the value of `--login` into the global flag `--user`. This drops the `--user` of `tenant set`, which names the tenant's user, so the caller must read that first.
 fn take_login(call: &mut Call) -> Result<(), Failure> {
     let login = if call.name == "set" || call.flags.is_given("login") { "login" } else { "user" };
     let mut flags = Flags::new(call.root.shared.iter().collect());
@@ -282,14 +283,14 @@ async fn connect(call: &mut Call) -> Result<Cluster, Failure> {
 }
 
 async fn change(cluster: &Cluster, request: ChangeTenantRequest) -> Result<ChangeTenantResponse, Failure> {
-    // Not repeated: the second response would lack the previous state.
-    cluster.link().ask(request).await.map_err(refusal)
+    // The request is not retried, because a second response would lack the tenant's previous state.
+    cluster.link().send(request).await.map_err(refusal)
 }
 
 /// As [`failure`], for an RPC about tenants.
 fn refusal(error: Error) -> Failure {
     match &error {
-        _ if is_unknown_call(&error) => {
+        _ if is_unknown_rpc(&error) => {
             Failure::new(ERROR, "this member does not support tenants: it runs etcd")
         }
         Error::Refused(status) if !client::is_known(status.message()) => {
@@ -309,11 +310,11 @@ async fn of_all_members(cluster: &Cluster, own: &OverviewResponse) -> Vec<Tenant
     }
     let id = |one: &OverviewResponse| one.header.unwrap_or_default().member_id;
     let rows = cluster.rows().await.into_iter().flat_map(|(rows, _)| rows);
-    let all: Vec<OverviewResponse> = rows.filter_map(|row| row.said.ok()).collect();
+    let all: Vec<OverviewResponse> = rows.filter_map(|row| row.overview.ok()).collect();
     merged(&Vec::from_iter(all.iter().filter(|other| id(other) != id(own)).chain([own])))
 }
 
-/// The tenants of the member that has applied most, with the refusals of all.
+/// The tenants of the member with the highest applied index, with the refusals and delays of all members summed.
 fn merged(overviews: &[&OverviewResponse]) -> Vec<Tenant> {
     // The overview of an etcd member has no tenants.
     let newest = overviews.iter().max_by_key(|one| (!one.cairn_version.is_empty(), one.applied_index));
@@ -327,26 +328,26 @@ fn merged(overviews: &[&OverviewResponse]) -> Vec<Tenant> {
     tenants
 }
 
-fn table(tenants: &[Tenant]) -> Sheet {
+fn table(tenants: &[Tenant]) -> Table {
     let has_rates = tenants.iter().any(|tenant| tenant.write_rate > 0);
     let row = |tenant: &Tenant| {
         let mark = if tenant.percent() >= WARN_PERCENT { "! " } else { "" };
         let mut cells = vec![
             tenant.name.clone(),
-            sheet::key(&tenant.prefix),
-            sheet::size(tenant.bytes),
-            sheet::size(tenant.quota),
+            human::key(&tenant.prefix),
+            human::size(tenant.bytes),
+            human::size(tenant.quota),
             format!("{mark}{}%", tenant.percent()),
-            sheet::number(tenant.keys),
-            sheet::number(tenant.refusals),
-            sheet::name(&tenant.user),
+            human::number(tenant.keys),
+            human::number(tenant.refusals),
+            human::one_line(&tenant.user),
         ];
         cells.extend(has_rates.then(|| shown_rate(tenant).unwrap_or_default()));
         cells
     };
     let mut heads = vec![" tenant", " prefix", "size", "quota", "used", "keys", "refusals", " user"];
     heads.extend(has_rates.then_some("write rate"));
-    Sheet { rows: tenants.iter().map(row).collect(), ..Sheet::new(&heads) }
+    Table { rows: tenants.iter().map(row).collect(), ..Table::new(&heads) }
 }
 
 /// Prints a table of tenants below another one, if there are any.
@@ -366,7 +367,7 @@ pub(super) fn show_fullest(cluster: &Cluster, overviews: &[&OverviewResponse]) -
     append(cluster, fullest)?;
     match rest.len() {
         0 => Ok(()),
-        more => output::line(&format!("and {} more: see `cairn tenant list`", sheet::number(more as i64))),
+        more => output::line(&format!("and {} more: see `cairn tenant list`", human::number(more as i64))),
     }
 }
 

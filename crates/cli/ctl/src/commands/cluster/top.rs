@@ -1,4 +1,4 @@
-//! `top`: who keeps the cluster busy.
+//! `top`: shows the load on the cluster by prefix, key, client, user or method.
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _, Read as _};
@@ -16,27 +16,28 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::budget::Budgets;
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
-use crate::base::output::{Format, line, text, unwritten};
-use crate::base::sheet::{self, Sheet};
+use crate::base::output::{Format, line, text, write_failure};
+use crate::base::human;
+use crate::base::table::Table;
 use crate::base::signals::Signals;
 use crate::base::terminal::ModesOff;
-use crate::connection::cluster::{Cluster, Reached};
+use crate::connection::cluster::{Cluster, ServerLink};
 use crate::connection::link::{failure, reason};
-use crate::reading::moment;
+use crate::reading::point_in_time;
 
-/// How often the members are asked.
+/// How often the members are polled.
 const EVERY: Duration = Duration::from_secs(1);
 
 /// How often members without a connection are tried again.
 const RECONNECT: Duration = Duration::from_secs(5);
 
-/// The members count most prefixes only from the first request for them on. `--once` then waits so long.
+/// The members count most prefixes only after the first request for them. With `--once`, the command then waits this long for counts.
 const SHORTEST_COUNT: Duration = Duration::from_secs(2);
 
-/// Rows that each member is asked for: all that it may have.
+/// The number of rows that is requested from each member, which is as many as a member can have.
 const ROWS: u32 = 10_000;
 
-/// Calls per second.
+/// The rates of one row, per second. `error` is the amount by which the row may be too low, and `failures` counts failed requests.
 #[derive(Clone, Copy, Default)]
 struct Rates {
     reads: f64,
@@ -78,12 +79,12 @@ impl Rates {
     }
 }
 
-/// The answers of all members together.
+/// The responses of all members and replicas, added up.
 #[derive(Default)]
 struct Merged {
     members: usize,
     replicas: usize,
-    /// The members whose calls are not counted, each with the reason.
+    /// The members and replicas whose requests are not counted, each with the reason.
     missing: Vec<String>,
     seconds: f64,
     total: Rates,
@@ -92,14 +93,14 @@ struct Merged {
 }
 
 impl Merged {
-    fn of(answers: &[TopResponse], limit: usize) -> Merged {
+    fn of(responses: &[TopResponse], limit: usize) -> Merged {
         let mut merged = Merged::default();
         let mut rows: BTreeMap<&str, Rates> = BTreeMap::new();
-        for answer in answers {
-            merged.seconds = merged.seconds.max(answer.seconds);
-            answer.total.iter().for_each(|total| merged.total.add(total, answer.seconds));
-            for row in &answer.rows {
-                rows.entry(&row.name).or_default().add(row, answer.seconds);
+        for response in responses {
+            merged.seconds = merged.seconds.max(response.seconds);
+            response.total.iter().for_each(|total| merged.total.add(total, response.seconds));
+            for row in &response.rows {
+                rows.entry(&row.name).or_default().add(row, response.seconds);
             }
         }
         merged.rows = rows.into_iter().map(|(name, rates)| (name.to_owned(), rates)).collect();
@@ -118,13 +119,13 @@ impl Merged {
     }
 
     fn head(&self) -> String {
-        let mut members = sheet::count(self.members, "member", "members");
+        let mut members = human::count(self.members, "member", "members");
         if self.replicas > 0 {
-            members += &format!(" and {}", sheet::count(self.replicas, "replica", "replicas"));
+            members += &format!(" and {}", human::count(self.replicas, "replica", "replicas"));
         }
         format!(
             "{}  {members}, last {:.0} s: {} requests and events/s\n{}{}\n",
-            timespec::Time::local(moment::now()),
+            timespec::Time::local(point_in_time::now()),
             self.seconds,
             rate(self.total.calls()),
             self.budgets.summary(),
@@ -132,8 +133,8 @@ impl Merged {
         )
     }
 
-    fn sheet(&self, by: &'static str) -> Sheet {
-        let mut sheet = Sheet::new(&[
+    fn table(&self, by: &'static str) -> Table {
+        let mut table = Table::new(&[
             "reads/s",
             "writes/s",
             "lists/s",
@@ -152,17 +153,17 @@ impl Merged {
                 rate(rates.writes),
                 rate(rates.lists),
                 rate(rates.events),
-                sheet::size(rates.bytes as i64),
+                human::size(rates.bytes as i64),
                 rate(rates.failures),
                 mean,
                 slowest,
-                // How much a row may lack, if many others are as heavy.
+                // The column `missing/s`: how much the row may be too low, if there are more names than a member can count.
                 if rates.error > 0.0 { format!("< {}", rate(rates.error.max(0.1))) } else { String::new() },
-                if name.is_empty() { "(none)".to_owned() } else { sheet::name(name) },
+                if name.is_empty() { "(none)".to_owned() } else { human::one_line(name) },
             ]
         };
-        sheet.rows = self.rows.iter().map(row).collect();
-        sheet
+        table.rows = self.rows.iter().map(row).collect();
+        table
     }
 
     fn json(&self) -> String {
@@ -179,7 +180,7 @@ impl Merged {
         let rows: Vec<String> = self.rows.iter().map(|(name, row)| rates(Some(name), row)).collect();
         format!(
             "{{\"time\":{},\"members\":{},\"replicas\":{},\"missing_members\":{},\"seconds\":{:.1},\"total_per_second\":{},\"per_second\":[{}],\"budgets\":{}}}",
-            moment::now(),
+            point_in_time::now(),
             self.members,
             self.replicas,
             self.missing.len(),
@@ -196,7 +197,7 @@ fn rate(rate: f64) -> String {
     match rate {
         0.0 => "0".to_owned(),
         ..9.95 => format!("{rate:.1}"),
-        _ => sheet::number(rate.round() as i64),
+        _ => human::number(rate.round() as i64),
     }
 }
 
@@ -221,11 +222,11 @@ pub(super) async fn top(mut call: Call) -> Result<(), Failure> {
     let limit = usize::try_from(call.flags.uint("limit")).unwrap_or(usize::MAX);
     let cluster = Cluster::connect(&mut call).await?;
     if matches!(cluster.output.format, Format::Fields | Format::Protobuf) {
-        return Err(sheet::unsupported());
+        return Err(Table::unsupported_format());
     }
     let request = TopRequest { by: by.into(), limit: ROWS, prefix, whole_cluster: false };
     let page = Page { cluster: &cluster, request, head, limit };
-    let mut members = cluster.reach_everyone().await?;
+    let mut members = cluster.reach_members_and_replicas().await?;
     if call.flags.is_set("once") {
         let mut merged = page.read(&mut members).await?;
         if !page.request.prefix.is_empty() && merged.seconds < SHORTEST_COUNT.as_secs_f64() {
@@ -241,13 +242,13 @@ pub(super) async fn top(mut call: Call) -> Result<(), Failure> {
         return Ok(());
     }
     let mut signals = Signals::catch()?;
-    // A job in the background would be stopped for reading the terminal.
+    // A background job must not read the terminal, because the shell's job control would stop it.
     let is_in_background = tcgetpgrp(io::stdin()).is_ok_and(|group| group != rustix::process::getpgrp());
     let reads_keys = io::stdin().is_terminal() && tty::stdout().is_terminal() && !is_in_background;
     let _keys = reads_keys.then(|| ModesOff::new(LocalModes::ICANON | LocalModes::ECHO));
     tokio::select! {
         failed = page.repeat(members) => failed,
-        () = signals.come() => Ok(()),
+        () = signals.recv() => Ok(()),
         Ok(()) = async { quit_key().await }, if reads_keys => Ok(()),
     }
 }
@@ -263,20 +264,20 @@ fn quit_key() -> oneshot::Receiver<()> {
     receiver
 }
 
-/// What a page of `top` shows.
+/// The settings for reading and printing a page of `top`.
 struct Page<'a> {
     cluster: &'a Cluster,
     request: TopRequest,
-    /// The heading of the names.
+    /// The heading of the column of names.
     head: &'static str,
     limit: usize,
 }
 
 impl Page<'_> {
-    /// Asks all members that are connected. One that fails loses its connection, so that it does not delay the next page.
-    async fn read(&self, members: &mut [Reached]) -> Result<Merged, Failure> {
+    /// Queries all connected members. A member that fails loses its connection, so that it does not delay the next page.
+    async fn read(&self, members: &mut [ServerLink]) -> Result<Merged, Failure> {
         let links = members.iter().filter_map(|member| member.link.as_ref().ok());
-        let results = self.cluster.gather(links.map(|link| link.ask(self.request.clone()))).await;
+        let results = self.cluster.gather(links.map(|link| link.send(self.request.clone()))).await;
         let (mut responses, mut budgets, mut refusal) = (Vec::new(), Budgets::default(), None);
         for (member, result) in members.iter_mut().filter(|member| member.link.is_ok()).zip(results) {
             match result.unwrap_or(Err(crate::base::client::Error::Late)) {
@@ -313,23 +314,23 @@ impl Page<'_> {
     fn print(&self, merged: &Merged, show: impl Fn(&str) -> Result<(), Failure>) -> Result<(), Failure> {
         match self.cluster.output.format {
             Format::Json => line(&merged.json()),
-            Format::Table => merged.sheet(self.head).show(&self.cluster.output, String::new),
-            _ => show(&(merged.head() + &merged.sheet(self.head).plain())),
+            Format::Table => merged.table(self.head).show(&self.cluster.output, String::new),
+            _ => show(&(merged.head() + &merged.table(self.head).plain())),
         }
     }
 
     /// Prints a page each second. Meanwhile it connects again to members that were lost.
-    async fn repeat(&self, mut members: Vec<Reached>) -> Result<(), Failure> {
+    async fn repeat(&self, mut members: Vec<ServerLink>) -> Result<(), Failure> {
         let is_redrawn = self.cluster.output.format == Format::Simple && tty::stdout().is_screen();
         if is_redrawn {
-            tty::stdout().clear().map_err(unwritten)?;
+            tty::stdout().clear().map_err(write_failure)?;
         }
         let mut tick = interval(EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let mut reconnecting = pin!(async {
                 tokio::time::sleep(RECONNECT).await;
-                self.cluster.reach_everyone().await
+                self.cluster.reach_members_and_replicas().await
             });
             let reached = loop {
                 tokio::select! {
@@ -340,7 +341,7 @@ impl Page<'_> {
                 let note = merged.shortfall().map(|missing| missing + "\n").unwrap_or_default();
                 let page = |page: &str| format!("{page}{note}");
                 self.print(&merged, |table| match is_redrawn {
-                    true => tty::stdout().redraw(&page(table)).map_err(unwritten),
+                    true => tty::stdout().redraw(&page(table)).map_err(write_failure),
                     false => line(&page(table)),
                 })?;
             };
@@ -354,15 +355,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_are_added_up_by_their_own_seconds() {
+    fn rates_are_summed_using_the_period_of_each_member() {
         let row = |name: &str, reads, error| TopRow { name: name.into(), reads, error, ..TopRow::default() };
-        let answer = |seconds, rows: Vec<TopRow>| {
+        let response = |seconds, rows: Vec<TopRow>| {
             let total = Some(row("", rows.iter().map(|row| row.reads).sum(), 0));
             TopResponse { seconds, rows, total, ..TopResponse::default() }
         };
-        let answers =
-            [answer(5.0, vec![row("a", 50, 5), row("b", 100, 0)]), answer(10.0, vec![row("a", 300, 0)])];
-        let merged = Merged::of(&answers, 1);
+        let responses =
+            [response(5.0, vec![row("a", 50, 5), row("b", 100, 0)]), response(10.0, vec![row("a", 300, 0)])];
+        let merged = Merged::of(&responses, 1);
         assert_eq!((merged.rows.len(), merged.rows[0].0.as_str()), (1, "a"));
         assert_eq!((merged.rows[0].1.reads, merged.rows[0].1.error, merged.total.reads), (40.0, 1.0, 60.0));
         assert_eq!([0.0, 0.25, 9.9, 12.4, 12_345.0].map(rate), ["0", "0.2", "9.9", "12", "12,345"]);

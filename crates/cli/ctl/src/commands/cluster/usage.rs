@@ -10,14 +10,15 @@ use super::tenant;
 use crate::base::command::Call;
 use crate::base::failure::Failure;
 use crate::base::output;
-use crate::base::sheet::{self, Sheet};
+use crate::base::human;
+use crate::base::table::Table;
 use crate::connection::cluster::Cluster;
 use crate::reading::usage::pages;
 
-/// The most parts in a response.
+/// The most rows, keys or folders, in one response.
 const PAGE: u32 = 10_000;
 
-/// The keys that `--largest` lists by default.
+/// The number of keys that `--largest` lists by default.
 const LARGEST: u32 = 20;
 
 pub(super) async fn du(mut call: Call) -> Result<(), Failure> {
@@ -53,8 +54,8 @@ pub(super) async fn du(mut call: Call) -> Result<(), Failure> {
         guess_folders: !call.flags.is_given("separator"),
     };
     let cluster = Cluster::connect(&mut call).await?;
-    let ask = async |from| cluster.ask(UsageRequest { from, ..request.clone() }).await;
-    let mut all = pages(ask, |_| false).await?;
+    let fetch_page = async |from| cluster.send(UsageRequest { from, ..request.clone() }).await;
+    let mut all = pages(fetch_page, |_| false).await?;
     let total = all.total.clone().unwrap_or_default();
     let (rest, rows) = (outside(&total, &all.parts), all.parts.len());
     if limit > 0 {
@@ -64,14 +65,14 @@ pub(super) async fn du(mut call: Call) -> Result<(), Failure> {
     let name = if total.name.is_empty() {
         "all keys".to_owned()
     } else {
-        format!("all below {}", sheet::key(&total.name))
+        format!("all below {}", human::key(&total.name))
     };
-    let mut sheet = table(&total, &all.parts);
-    sheet.rows.insert(0, row(&total, &total, name));
+    let mut table = table(&total, &all.parts);
+    table.rows.insert(0, row(&total, &total, name));
     if request.folders_only && rest.keys > 0 && rows > 0 {
-        sheet.rows.push(row(&total, &rest, "(other keys: see --all or --largest)".to_owned()));
+        table.rows.push(row(&total, &rest, "(other keys: see --all or --largest)".to_owned()));
     }
-    show(&cluster, &sheet, &all)?;
+    show(&cluster, &table, &all)?;
     tenant::show_below(&cluster, &request.prefix).await?;
     if request.folders_only && rest.keys > 0 && rows == 0 {
         eprintln!(
@@ -80,14 +81,14 @@ pub(super) async fn du(mut call: Call) -> Result<(), Failure> {
         );
     }
     if all.parts.len() < rows {
-        eprintln!("These are the {} biggest of {} rows.", all.parts.len(), sheet::number(rows as i64));
+        eprintln!("These are the {} biggest of {} rows.", all.parts.len(), human::number(rows as i64));
     }
     cluster.finish()
 }
 
 async fn largest(cluster: &Cluster, prefix: Bytes, limit: u32) -> Result<(), Failure> {
-    let ask = async |from| {
-        cluster.ask(LargestRequest { prefix: prefix.clone(), limit, from, children: false }).await
+    let fetch_page = async |from| {
+        cluster.send(LargestRequest { prefix: prefix.clone(), limit, from, children: false }).await
     };
     // Each response has the biggest keys of another part of the range.
     let merge = |parts: &mut Vec<Usage>| {
@@ -95,14 +96,14 @@ async fn largest(cluster: &Cluster, prefix: Bytes, limit: u32) -> Result<(), Fai
         parts.truncate(limit as usize);
         false
     };
-    let all = pages(ask, merge).await?;
+    let all = pages(fetch_page, merge).await?;
     let total = all.total.clone().unwrap_or_default();
     show(cluster, &table(&total, &all.parts), &all)?;
     if all.parts.len() == limit as usize && total.keys > i64::from(limit) {
         eprintln!(
             "These are the {} biggest of {} keys.",
-            sheet::number(limit.into()),
-            sheet::number(total.keys)
+            human::number(limit.into()),
+            human::number(total.keys)
         );
     }
     cluster.finish()
@@ -121,18 +122,18 @@ pub(super) async fn find(mut call: Call) -> Result<(), Failure> {
     let limit =
         usize::try_from(call.flags.uint("limit")).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
     let cluster = Cluster::connect(&mut call).await?;
-    // One more than the limit shows whether there are more.
+    // One more key than the limit is requested, which shows whether there are more.
     let page = u32::try_from(limit.saturating_add(1)).map_or(PAGE, |wanted| wanted.min(PAGE));
-    let ask = async |from| {
-        cluster.ask(SearchRequest { prefix: prefix.clone(), text: part.clone(), limit: page, from }).await
+    let fetch_page = async |from| {
+        cluster.send(SearchRequest { prefix: prefix.clone(), text: part.clone(), limit: page, from }).await
     };
-    let mut all = pages(ask, |parts| parts.len() > limit).await?;
+    let mut all = pages(fetch_page, |parts| parts.len() > limit).await?;
     all.next = all.parts.get(limit).map(|next| next.name.clone()).unwrap_or_default();
     all.parts.truncate(limit);
-    let mut sheet = Sheet::new(&["size", " key"]);
-    sheet.rows = all.parts.iter().map(|key| vec![sheet::size(key.bytes), sheet::key(&key.name)]).collect();
-    show(&cluster, &sheet, &all)?;
-    let (part, prefix) = (sheet::key(&part), (!prefix.is_empty()).then(|| sheet::key(&prefix)));
+    let mut table = Table::new(&["size", " key"]);
+    table.rows = all.parts.iter().map(|key| vec![human::size(key.bytes), human::key(&key.name)]).collect();
+    show(&cluster, &table, &all)?;
+    let (part, prefix) = (human::key(&part), (!prefix.is_empty()).then(|| human::key(&prefix)));
     match (all.parts.is_empty(), prefix) {
         (true, None) => eprintln!("No key contains {part}."),
         (true, Some(prefix)) => {
@@ -146,7 +147,7 @@ pub(super) async fn find(mut call: Call) -> Result<(), Failure> {
     cluster.finish()
 }
 
-/// What `total` has besides `folders`, in which each folder comes before its subfolders.
+/// The usage in `total` that lies outside of all `folders`. In `folders`, each folder must come before its subfolders.
 fn outside(total: &Usage, folders: &[Usage]) -> Usage {
     let (mut rest, mut top) = (total.clone(), None::<&Bytes>);
     for folder in folders {
@@ -160,22 +161,22 @@ fn outside(total: &Usage, folders: &[Usage]) -> Usage {
     rest
 }
 
-fn table(total: &Usage, parts: &[Usage]) -> Sheet {
-    let rows = parts.iter().map(|part| row(total, part, sheet::key(&part.name))).collect();
-    Sheet { rows, ..Sheet::new(&["keys", "size", "old", "share", " name"]) }
+fn table(total: &Usage, parts: &[Usage]) -> Table {
+    let rows = parts.iter().map(|part| row(total, part, human::key(&part.name))).collect();
+    Table { rows, ..Table::new(&["keys", "size", "old", "share", " name"]) }
 }
 
 fn row(total: &Usage, part: &Usage, name: String) -> Vec<String> {
     let share = (part.bytes + part.old_bytes) as f64 * 100.0 / (total.bytes + total.old_bytes).max(1) as f64;
     vec![
-        sheet::number(part.keys),
-        sheet::size(part.bytes),
-        sheet::size(part.old_bytes),
+        human::number(part.keys),
+        human::size(part.bytes),
+        human::size(part.old_bytes),
         format!("{share:.1}%"),
         name,
     ]
 }
 
-fn show(cluster: &Cluster, sheet: &Sheet, all: &UsageResponse) -> Result<(), Failure> {
-    sheet.show(&cluster.output, || output::message("cairnpb.UsageResponse", all))
+fn show(cluster: &Cluster, table: &Table, all: &UsageResponse) -> Result<(), Failure> {
+    table.show(&cluster.output, || output::message("cairnpb.UsageResponse", all))
 }

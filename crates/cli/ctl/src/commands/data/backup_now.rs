@@ -1,4 +1,4 @@
-//! `backup now`: asks the leader for a full backup.
+//! `backup now`: makes the leader write a full backup.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::base::command::{Call, Command, Run};
 use crate::base::failure::{ERROR, Failure, is_terminal};
 use crate::base::flags::switch;
-use crate::base::{output, sheet};
+use crate::base::{human, output};
 use crate::connection::cluster::Cluster;
 use crate::connection::link::failure;
 
@@ -34,7 +34,7 @@ async fn now(mut call: Call) -> Result<(), Failure> {
     }
     let cluster = Cluster::connect(&mut call).await?;
     cluster.require_quorum()?;
-    let is_json = sheet::is_json(&cluster.output, "backup now")?;
+    let is_json = cluster.output.is_json("backup now")?;
     let overview = cluster.link().overview().await.map_err(failure)?;
     if overview.is_replica {
         return Err(Failure::new(
@@ -58,7 +58,7 @@ async fn now(mut call: Call) -> Result<(), Failure> {
     let response = tokio::select! {
         biased;
         never = show_progress(link.status.db_size_in_use), if is_terminal() => match never {},
-        response = link.client.ask(BackUpRequest { start_over }, until) => response,
+        response = link.client.call(BackUpRequest { start_over }, until) => response,
     };
     if is_terminal() {
         eprintln!();
@@ -70,17 +70,17 @@ async fn now(mut call: Call) -> Result<(), Failure> {
         true => {
             format!(r#"{{"name":{},"time":{time},"revision":{revision},"size":{size}}}"#, json_string(&name))
         }
-        false => format!("wrote {name}: revision {revision}, {}", sheet::size(size)),
+        false => format!("wrote {name}: revision {revision}, {}", human::size(size)),
     })
 }
 
-/// Counts the seconds, since the leader responds only at the end.
+/// Shows the elapsed seconds as progress, since the leader responds only when the backup is complete.
 async fn show_progress(size: i64) -> Infallible {
     let began = Instant::now();
     loop {
         tty::stderr().progress(&format!(
             "backing up a database of {}: {} s",
-            sheet::size(size),
+            human::size(size),
             began.elapsed().as_secs()
         ));
         tokio::time::sleep(Duration::from_secs(1)).await;

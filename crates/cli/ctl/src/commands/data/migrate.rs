@@ -9,8 +9,8 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `members` | asks the members that the survey finds |
-//! | `verification` | compares them with each other |
+//! | `members` | sends requests to the members that a scan finds |
+//! | `verification` | compares the members with each other |
 //! | `checks` | checks whether the cluster can be moved |
 //! | `steps` | moves the members |
 //! | `finish` | `cairn migrate finish`: raises the cluster version |
@@ -23,7 +23,7 @@ mod verification;
 
 use std::collections::BTreeMap;
 
-use go_compat::flags::Kind as Holds;
+use go_compat::flags::Kind as FlagKind;
 
 use crate::base::command::{Call, Command, Run};
 use crate::base::failure::{BAD_FEATURE, ERROR, Failure};
@@ -41,15 +41,15 @@ pub const MIGRATE_CLUSTER: Command = Command {
     long: LONG,
     example: EXAMPLE,
     flags: &[
-        flag("dry-run", Holds::Bool, "true", "only check whether the cluster can be migrated"),
+        flag("dry-run", FlagKind::Bool, "true", "only check whether the cluster can be migrated"),
         switch("back", "migrate from Cairn to etcd"),
         flag(
             "replace",
-            Holds::Words,
+            FlagKind::Words,
             "",
             "NAME=PEER_URL: replace this member with a new one at this peer URL, instead of converting it in place",
         ),
-        flag("wait", Holds::Duration, "1h", "time to wait for each member to be switched and to catch up"),
+        flag("wait", FlagKind::Duration, "1h", "time to wait for each member to be switched and to catch up"),
     ],
     run: Some(Run::Client(|call| Box::pin(cluster(call)))),
     ..Command::NONE

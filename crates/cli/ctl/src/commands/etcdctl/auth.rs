@@ -15,12 +15,11 @@ pub(crate) async fn status(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::args("auth status command does not accept any arguments"));
     }
     let connected = call.connect().await?;
-    let answer = connected.ask(AuthStatusRequest {}).await?;
-    connected.show(&Printable::AuthStatus(&answer))
+    let response = connected.send(AuthStatusRequest {}).await?;
+    connected.show(&Printable::AuthStatus(&response))
 }
 
-/// Creates what root lacks: the role, as etcdctl does, and the user too if the command line logs in as root with a password. So one
-/// command that can be repeated at any time turns authentication on.
+/// Enables authentication, and first creates what root lacks: the role, as etcdctl does, and also the user if the command line logs in as root with a password. So a single command, which is safe to repeat, turns authentication on.
 pub(crate) async fn enable(mut call: Call) -> Result<(), Failure> {
     if !call.args.is_empty() {
         return Err(Failure::args("auth enable command does not accept any arguments"));
@@ -28,15 +27,15 @@ pub(crate) async fn enable(mut call: Call) -> Result<(), Failure> {
     let connected = call.connect().await?;
     let (user, password) = (&connected.settings.user, &connected.settings.password);
     let root = || "root".to_owned();
-    while let Err(error) = connected.ask(AuthEnableRequest {}).await {
+    while let Err(error) = connected.send(AuthEnableRequest {}).await {
         if error.is(api::Error::RootUserNotExist) && user == "root" && !password.is_empty() {
-            let question =
+            let request =
                 AuthUserAddRequest { name: root(), password: password.clone(), ..Default::default() };
-            unless_there(connected.ask(question).await, api::Error::UserAlreadyExist)?;
+            ignore_already_exists(connected.send(request).await, api::Error::UserAlreadyExist)?;
         } else if error.is(api::Error::RootRoleNotExist) {
-            let role = connected.ask(AuthRoleAddRequest { name: root() }).await;
-            unless_there(role, api::Error::RoleAlreadyExist)?;
-            connected.ask(AuthUserGrantRoleRequest { user: root(), role: root() }).await?;
+            let role = connected.send(AuthRoleAddRequest { name: root() }).await;
+            ignore_already_exists(role, api::Error::RoleAlreadyExist)?;
+            connected.send(AuthUserGrantRoleRequest { user: root(), role: root() }).await?;
         } else {
             return Err(error.into());
         }
@@ -44,10 +43,10 @@ pub(crate) async fn enable(mut call: Call) -> Result<(), Failure> {
     line("Authentication Enabled")
 }
 
-/// Passes over the error that says that something is there already: an earlier call that was interrupted may have made it.
-fn unless_there<A>(answer: Result<A, Error>, there: api::Error) -> Result<(), Error> {
-    match answer {
-        Err(error) if !error.is(there) => Err(error),
+/// Ignores the error `already_exists`, which means that the user or role already exists. An earlier, interrupted run may have created it.
+fn ignore_already_exists<A>(response: Result<A, Error>, already_exists: api::Error) -> Result<(), Error> {
+    match response {
+        Err(error) if !error.is(already_exists) => Err(error),
         _ => Ok(()),
     }
 }
@@ -57,6 +56,6 @@ pub(crate) async fn disable(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::args("auth disable command does not accept any arguments"));
     }
     let connected = call.connect().await?;
-    connected.ask(AuthDisableRequest {}).await?;
+    connected.send(AuthDisableRequest {}).await?;
     line("Authentication Disabled")
 }

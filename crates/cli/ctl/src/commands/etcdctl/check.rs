@@ -25,7 +25,7 @@ const DURATION: Duration = Duration::from_secs(60);
 /// The timeout for cleaning up.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A workload: its names; writes per second, and clients for them; number of keys, and clients for those.
+/// A workload, with its names for `--load`. `check perf` sends `rate` writes per second from `writers` clients. `check datascale` writes `keys` keys from `fillers` clients.
 struct Load {
     names: [&'static str; 2],
     rate: usize,
@@ -67,7 +67,7 @@ impl WriteStats {
     }
 }
 
-/// Generates requests: keys of this length with a random start below the prefix, and zeros as values.
+/// Generates put requests. Each key is the prefix followed by `key` bytes, the first of which are random. Each value is `value` zero bytes.
 struct Writes {
     prefix: String,
     key: usize,
@@ -95,8 +95,8 @@ async fn clients(settings: &Settings, count: usize) -> Result<Vec<Client>, Failu
 /// Checks that there are no keys below the prefix, since cleaning up deletes them.
 async fn check_unused(client: &Client, prefix: &str, command: &str) -> Result<(), Failure> {
     let (key, range_end) = (Bytes::from(prefix.to_owned()), prefix_end(prefix.as_bytes()));
-    let question = RangeRequest { key, range_end, limit: 1, ..RangeRequest::default() };
-    if client.ask(question, Some(Until::now() + DURATION)).await?.kvs.is_empty() {
+    let request = RangeRequest { key, range_end, limit: 1, ..RangeRequest::default() };
+    if client.call(request, Some(Until::now() + DURATION)).await?.kvs.is_empty() {
         return Ok(());
     }
     let quoted = quote(prefix.as_bytes());
@@ -112,10 +112,10 @@ async fn write(clients: &[Client], requests: mpsc::Receiver<PutRequest>) -> Writ
             let next = requests.lock().await.recv().await;
             let Some(request) = next else { return };
             let start = Instant::now();
-            let answer = client.ask(request, None).await;
+            let response = client.call(request, None).await;
             let took = start.elapsed().as_secs_f64();
             let mut stats = stats.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-            match answer {
+            match response {
                 Ok(_) => stats.took.push(took),
                 Err(error) => *stats.errors.entry(error.to_string()).or_default() += 1,
             }
@@ -125,21 +125,21 @@ async fn write(clients: &[Client], requests: mpsc::Receiver<PutRequest>) -> Writ
     stats.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-/// Deletes the keys, and compacts and defragments if the flags say so.
+/// Deletes the keys, and then compacts and defragments if `--auto-compact` and `--auto-defrag` are set.
 async fn clean_up(client: &Client, settings: &Settings, prefix: &str, call: &Call) -> Result<(), Failure> {
     let until = || Some(Until::now() + CLEANUP_TIMEOUT);
     let (key, range_end) = (Bytes::from(prefix.to_owned()), prefix_end(prefix.as_bytes()));
-    let deleted = client.ask(DeleteRangeRequest { key, range_end, prev_kv: false }, until()).await?;
+    let deleted = client.call(DeleteRangeRequest { key, range_end, prev_kv: false }, until()).await?;
     if call.flags.is_set("auto-compact") {
         let revision = deleted.header.map_or(0, |header| header.revision);
         line(&format!("Compacting with revision {revision}"))?;
-        client.ask(CompactionRequest { revision, physical: true }, until()).await?;
+        client.call(CompactionRequest { revision, physical: true }, until()).await?;
         line(&format!("Compacted with revision {revision}"))?;
     }
     if call.flags.is_set("auto-defrag") {
         for endpoint in &settings.endpoints {
             line(&format!("Defragmenting {}", quote(endpoint.as_bytes())))?;
-            connect(&settings.at(endpoint)).await?.ask(DefragmentRequest {}, until()).await?;
+            connect(&settings.at(endpoint)).await?.call(DefragmentRequest {}, until()).await?;
             line(&format!("Defragmented {}", quote(endpoint.as_bytes())))?;
         }
     }
@@ -196,7 +196,7 @@ pub(crate) async fn perf(mut call: Call) -> Result<(), Failure> {
     let work = async { tokio::join!(sending, write(&clients, requests)) };
     let (sent_all, stats) = tokio::select! {
         done = work => done,
-        () = signals.come() => {
+        () = signals.recv() => {
             clean_up(&clients[0], &settings, &prefix, &call).await?;
             return Err(Failure::new(ERROR, "context canceled"));
         }
@@ -210,29 +210,29 @@ pub(crate) async fn perf(mut call: Call) -> Result<(), Failure> {
         let message = failure.message.unwrap_or_default();
         line(&format!("FAIL: Cleanup failed during key deletion: ERROR({message})"))?;
     }
-    judge(&stats, stats.took.len() as f64 / took, load.rate as f64)
+    print_result(&stats, stats.took.len() as f64 / took, load.rate as f64)
 }
 
-/// Prints whether so many writes a second were fast enough.
-fn judge(stats: &WriteStats, rate: f64, wanted: f64) -> Result<(), Failure> {
+/// Prints whether the throughput and the latencies pass the check. `rate` and `wanted` are in writes per second.
+fn print_result(stats: &WriteStats, rate: f64, wanted: f64) -> Result<(), Failure> {
     let (slowest, deviation) = (stats.slowest(), stats.deviation());
     let mut good = print_errors(stats)?;
-    let mut judge = |passes: bool, pass: String, fail: String| {
+    let mut print_result = |passes: bool, pass: String, fail: String| {
         good &= passes;
         line(if passes { &pass } else { &fail })
     };
     let writes = rate as u64 + 1;
-    judge(
+    print_result(
         rate / wanted > 0.9,
         format!("PASS: Throughput is {writes} writes/s"),
         format!("FAIL: Throughput too low: {writes} writes/s"),
     )?;
-    judge(
+    print_result(
         slowest <= 0.5,
         format!("PASS: Slowest request took {slowest:.6}s"),
         format!("Slowest request took too long: {slowest:.6}s"),
     )?;
-    judge(
+    print_result(
         deviation <= 0.1,
         format!("PASS: Stddev is {deviation:.6}s"),
         format!("Stddev too high: {deviation:.6}s"),
@@ -307,7 +307,7 @@ fn memory(endpoint: &str) -> Option<f64> {
             line.and_then(|value| value.trim().parse().ok())
         }
         Err(error) => {
-            // What follows says that it failed.
+            // An error in printing is ignored, because the caller reports the failure next.
             let _ = line(&format!("fetch error: {error}"));
             None
         }

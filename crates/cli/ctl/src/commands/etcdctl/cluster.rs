@@ -18,8 +18,8 @@ use crate::base::output::{Printable, line};
 use crate::connection::connected::{Connected, connect};
 
 async fn alarms(connected: &Connected) -> Result<AlarmResponse, Failure> {
-    let question = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
-    Ok(connected.ask(question).await?)
+    let request = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
+    Ok(connected.send(request).await?)
 }
 
 pub(crate) async fn alarm_list(mut call: Call) -> Result<(), Failure> {
@@ -39,8 +39,8 @@ pub(crate) async fn alarm_disarm(mut call: Call) -> Result<(), Failure> {
     let active = alarms(&connected).await?;
     for alarm in &active.alarms {
         let action = AlarmAction::Deactivate.into();
-        let question = AlarmRequest { action, member_id: alarm.member_id, alarm: alarm.alarm };
-        all.alarms.extend(connected.ask(question).await?.alarms);
+        let request = AlarmRequest { action, member_id: alarm.member_id, alarm: alarm.alarm };
+        all.alarms.extend(connected.send(request).await?.alarms);
     }
     connected.show(&Printable::Alarm(&all))
 }
@@ -51,9 +51,9 @@ pub(crate) async fn defrag(mut call: Call) -> Result<(), Failure> {
     for endpoint in endpoints(&call, &settings).await? {
         let client = connect(&settings.at(&endpoint)).await?;
         let start = Instant::now();
-        let answer = client.ask(DefragmentRequest {}, Some(Until::now() + call.timeout())).await;
+        let response = client.call(DefragmentRequest {}, Some(Until::now() + call.timeout())).await;
         let took = show_duration(start.elapsed());
-        match answer {
+        match response {
             Ok(_) => line(&format!("Finished defragmenting etcd member[{endpoint}]. took {took}"))?,
             Err(error) => {
                 eprintln!("Failed to defragment etcd member[{endpoint}]. took {took}. ({error})");
@@ -64,7 +64,7 @@ pub(crate) async fn defrag(mut call: Call) -> Result<(), Failure> {
     if failed { Err(Failure::reported(ERROR)) } else { Ok(()) }
 }
 
-/// Finds the leader among the endpoints, since only it can transfer leadership.
+/// Runs `move-leader`. The request goes to the leader among the endpoints, since only the leader can transfer leadership.
 pub(crate) async fn move_leader(mut call: Call) -> Result<(), Failure> {
     let [target] = &call.args.clone()[..] else {
         return Err(Failure::args("move-leader command needs 1 argument"));
@@ -73,12 +73,12 @@ pub(crate) async fn move_leader(mut call: Call) -> Result<(), Failure> {
     let until = Some(Until::now() + call.timeout());
     for endpoint in &settings.endpoints {
         let client = connect(&settings.at(endpoint)).await?;
-        let status = client.ask(StatusRequest {}, until).await?;
+        let status = client.call(StatusRequest {}, until).await?;
         if status.header.is_some_and(|header| header.member_id == status.leader) {
             let found = member::find(&call, &client, until, target).await?;
             let target_id = found.ok_or_else(|| member::unknown(&call, target))?;
-            let answer = client.ask(MoveLeaderRequest { target_id }, until).await?;
-            return output.show(&Printable::MoveLeader(status.leader, target_id, &answer));
+            let response = client.call(MoveLeaderRequest { target_id }, until).await?;
+            return output.show(&Printable::MoveLeader(status.leader, target_id, &response));
         }
     }
     Err(Failure::args(format!("no leader endpoint given at [{}]", settings.endpoints.join(" "))))
@@ -100,8 +100,8 @@ async fn downgrade(
     version: String,
 ) -> Result<(), Failure> {
     let connected = call.connect().await?;
-    let answer = connected.ask(DowngradeRequest { action: action.into(), version }).await?;
-    connected.show(&Printable::Downgrade(what, &answer))
+    let response = connected.send(DowngradeRequest { action: action.into(), version }).await?;
+    connected.show(&Printable::Downgrade(what, &response))
 }
 
 pub(crate) async fn downgrade_validate(call: Call) -> Result<(), Failure> {

@@ -14,7 +14,7 @@ const SHELLS: [&str; 4] = ["bash", "zsh", "fish", "powershell"];
 /// Checks the arguments.
 ///
 /// # Errors
-/// cobra's message.
+/// The arguments are not exactly one known shell. The message is that of cobra, etcdctl's command-line library.
 pub(crate) fn check(args: &[String]) -> Result<(), String> {
     match args {
         [shell] if SHELLS.contains(&shell.as_str()) => Ok(()),
@@ -30,7 +30,7 @@ pub(crate) async fn completion(call: Call) -> Result<(), Failure> {
     bytes(&script)
 }
 
-/// A command with its flags and the commands below it.
+/// Converts a command, with its flags and subcommands, into clap's description, from which completion scripts are generated.
 pub fn described(from: &'static Command) -> clap::Command {
     let flags = from.flags.iter().map(|flag| arg(flag, false));
     let shared = from.shared.iter().map(|flag| arg(flag, true));
@@ -41,7 +41,7 @@ pub fn described(from: &'static Command) -> clap::Command {
         .subcommands(from.below.iter().map(described))
 }
 
-/// A flag. The commands below have a global one too.
+/// Converts a flag into clap's description. With `is_global`, the subcommands have the flag too.
 pub fn arg(flag: &'static Flag, is_global: bool) -> Arg {
     let arg = Arg::new(flag.name).long(flag.name).help(flag.help).global(is_global).hide(flag.is_hidden);
     let arg = match flag.short {
@@ -66,7 +66,7 @@ mod tests {
     use crate::commands::etcdctl::ETCDCTL;
 
     #[test]
-    fn every_shell_knows_every_command() {
+    fn the_script_for_each_shell_has_all_commands() {
         for shell in SHELLS {
             let mut script = Vec::new();
             generate(shell.parse::<Shell>().unwrap(), &mut described(&ETCDCTL), "etcdctl", &mut script);

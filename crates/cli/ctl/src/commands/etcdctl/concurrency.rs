@@ -20,7 +20,7 @@ use super::job::Job;
 use crate::base::client::lease::Session;
 use crate::base::client::watch::Watch;
 use crate::base::client::{Client, Error};
-use crate::base::command::{Call, is_borrowed};
+use crate::base::command::{Call, is_etcdctl_alias};
 use crate::base::failure::{ERROR, Failure};
 use crate::base::output::Printable;
 use crate::base::signals::Signals;
@@ -28,14 +28,14 @@ use crate::connection::connected::Connected;
 
 /// The TTL of a candidate's lease, in seconds.
 const ELECTION_TTL: i64 = 60;
-/// How long the deletion of the key may still last after a signal, which can be the one that has ended the job.
+/// How long the deletion of the key may continue after a signal. It is not cancelled at once, because the same signal may have ended the job.
 const AFTER_SIGNAL: Duration = Duration::from_secs(2);
 /// The pause before a holder watches its key again.
 const WATCH_RETRY: Duration = Duration::from_millis(250);
 /// Why a holder has lost its key.
 const KEY_DELETED: &str = "its key was deleted, or its lease has ended";
 
-/// The key of this process below a name.
+/// This process's key in the queue of a lock or an election.
 struct Candidate {
     prefix: Bytes,
     key: Bytes,
@@ -56,17 +56,16 @@ impl Candidate {
             success: vec![RequestOp { request: Some(Request::RequestPut(put)) }],
             failure: vec![RequestOp { request: Some(Request::RequestRange(get)) }],
         };
-        let answer = client.ask_idempotent(request).await?;
-        let found = answer.responses.iter().find_map(|one| match &one.response {
+        let response = client.call_idempotent(request).await?;
+        let found = response.responses.iter().find_map(|one| match &one.response {
             Some(Response::ResponseRange(range)) => range.kvs.first().map(|kv| kv.create_revision),
             _ => None,
         });
-        let revision = found.unwrap_or(answer.header.map_or(0, |header| header.revision));
+        let revision = found.unwrap_or(response.header.map_or(0, |header| header.revision));
         Ok(Candidate { prefix, key, revision })
     }
 
-    /// Creates the key, or ends the session on an error or a signal: the key may have been created all the same, and nobody
-    /// else would get a turn before the lease ends.
+    /// Creates the key. On an error or a signal, it revokes the session's lease: the key may have been created anyway, and would block all other candidates until the lease expires.
     async fn enter_or_give_up(
         client: &Client,
         name: &str,
@@ -76,7 +75,7 @@ impl Candidate {
     ) -> Result<Candidate, Failure> {
         let entered = tokio::select! {
             entered = Candidate::enter(client, name, value, session.lease) => entered.map_err(Failure::from),
-            () = signals.come() => Err(Failure::new(ERROR, "context canceled")),
+            () = signals.recv() => Err(Failure::new(ERROR, "context canceled")),
         };
         if entered.is_err() {
             session.give_up(client).await;
@@ -96,19 +95,19 @@ impl Candidate {
                 max_create_revision: self.revision - 1,
                 ..RangeRequest::default()
             };
-            let answer = client.ask(before, None).await?;
-            let Some(last) = answer.kvs.first() else { break };
-            deletion(client, &last.key, answer.header.map_or(0, |header| header.revision)).await?;
+            let response = client.call(before, None).await?;
+            let Some(last) = response.kvs.first() else { break };
+            deletion(client, &last.key, response.header.map_or(0, |header| header.revision)).await?;
         }
         // The lease may have expired meanwhile, which deletes the key.
-        let own = client.ask(RangeRequest { key: self.key.clone(), ..RangeRequest::default() }, None).await?;
+        let own = client.call(RangeRequest { key: self.key.clone(), ..RangeRequest::default() }, None).await?;
         match own.kvs.first() {
             Some(kv) if kv.create_revision == self.revision => Ok(own),
             _ => Err(Failure::new(ERROR, "mutex: session is expired")),
         }
     }
 
-    /// Completes with the cause once this process no longer holds the lock that it had at `revision`, or cannot know that it does.
+    /// Waits until this process has lost the lock that it held at `revision`, or can no longer be sure that it holds it. Returns the cause.
     async fn loss(&self, client: &Client, session: &mut Session, revision: i64) -> &'static str {
         tokio::select! {
             () = self.own_deletion(client, revision) => KEY_DELETED,
@@ -116,8 +115,7 @@ impl Candidate {
         }
     }
 
-    /// Keeps the key until a signal arrives. Fails with `expired` when the lease ends. With `deleted`, which has the revision at
-    /// which the key was first and the start of a message, it also fails when the key is deleted, which etcdctl does not notice.
+    /// Keeps the key until a signal arrives. Fails with the message `expired` when the lease expires. If `deleted` is given, it also fails when the key is deleted, which etcdctl does not notice. `deleted` has the revision at which the key became the oldest, and the start of the error message.
     async fn hold(
         &self,
         connected: &Connected,
@@ -128,7 +126,7 @@ impl Candidate {
     ) -> Result<(), Failure> {
         let (revision, lost) = deleted.unwrap_or_default();
         tokio::select! {
-            () = signals.come() => self.withdraw(connected).await,
+            () = signals.recv() => self.withdraw(connected).await,
             () = session.ended() => Err(Failure::new(ERROR, expired)),
             () = self.own_deletion(&connected.client, revision), if deleted.is_some() => {
                 session.give_up(&connected.client).await;
@@ -137,7 +135,7 @@ impl Candidate {
         }
     }
 
-    /// Waits until the key is deleted, at the revision `from` or later. If the watch fails, as after a compaction, a read decides.
+    /// Waits until this process's key is deleted, at the revision `from` or later. If the watch fails, as after a compaction, a read checks whether the key still exists.
     async fn own_deletion(&self, client: &Client, mut from: i64) {
         while deletion(client, &self.key, from).await.is_err() {
             sleep(WATCH_RETRY).await;
@@ -151,7 +149,7 @@ impl Candidate {
 
     /// The current revision, if the key still exists.
     async fn held_at(&self, client: &Client) -> Result<Option<i64>, Error> {
-        let own = client.ask(RangeRequest { key: self.key.clone(), ..RangeRequest::default() }, None).await?;
+        let own = client.call(RangeRequest { key: self.key.clone(), ..RangeRequest::default() }, None).await?;
         let is_held = own.kvs.first().is_some_and(|kv| kv.create_revision == self.revision);
         Ok(is_held.then(|| own.header.map_or(0, |header| header.revision)))
     }
@@ -164,11 +162,11 @@ impl Candidate {
             success: vec![RequestOp { request: Some(Request::RequestDeleteRange(delete)) }],
             failure: Vec::new(),
         };
-        Ok(client.ask_idempotent(request).await.map(drop)?)
+        Ok(client.call_idempotent(request).await.map(drop)?)
     }
 
     async fn withdraw(&self, connected: &Connected) -> Result<(), Failure> {
-        patiently(connected, self.delete(&connected.client)).await
+        run_final_requests(connected, self.delete(&connected.client)).await
     }
 
     /// Deletes the key after a job has exited. Fails if the key is gone already, as after this process was paused.
@@ -181,10 +179,10 @@ impl Candidate {
             }
             self.delete(&connected.client).await
         };
-        patiently(connected, withdraw).await
+        run_final_requests(connected, withdraw).await
     }
 
-    /// Waits until this process is first. Deletes the key on an error or a signal.
+    /// Waits until this process's key is the oldest. Deletes the key on an error or a signal.
     async fn wait_or_withdraw(
         &self,
         connected: &Connected,
@@ -192,29 +190,29 @@ impl Candidate {
     ) -> Result<RangeResponse, Failure> {
         let waited = tokio::select! {
             waited = self.wait(&connected.client) => waited,
-            () = signals.come() => Err(Failure::new(ERROR, "context canceled")),
+            () = signals.recv() => Err(Failure::new(ERROR, "context canceled")),
         };
         if waited.is_err() {
-            // If that fails, the key is deleted when the lease expires.
+            // If the deletion fails, the key disappears when the lease expires.
             let _ = self.withdraw(connected).await;
         }
         waited
     }
 }
 
-/// Runs the last requests of a command. Waits for a member, but only briefly after a further signal.
-async fn patiently(
+/// Runs the last requests of a command. It waits for a member to respond, but only for [`AFTER_SIGNAL`] once a further signal arrives.
+async fn run_final_requests(
     connected: &Connected,
     requests: impl Future<Output = Result<(), Failure>>,
 ) -> Result<(), Failure> {
     let mut signals = Signals::catch()?;
     let interrupted = async {
-        signals.come().await;
+        signals.recv().await;
         sleep(AFTER_SIGNAL).await;
     };
     tokio::select! {
         result = requests => result,
-        () = sleep(connected.patience.unwrap_or(Duration::MAX)) => Err(Error::Late.into()),
+        () = sleep(connected.max_wait.unwrap_or(Duration::MAX)) => Err(Error::Late.into()),
         () = interrupted => Err(Failure::new(ERROR, "context canceled")),
     }
 }
@@ -252,14 +250,14 @@ pub(crate) async fn lock(mut call: Call) -> Result<(), Failure> {
     };
     let (name, run) = (name.clone(), run.to_vec());
     let ttl = call.flags.int("ttl");
-    let connected = call.connect_patiently().await?;
+    let connected = call.connect_waiting().await?;
     let client = &connected.client;
     let mut session = Session::start(client, if ttl > 0 { ttl } else { ELECTION_TTL }).await?;
     let mut signals = Signals::catch()?;
     let candidate = Candidate::enter_or_give_up(client, &name, "", &session, &mut signals).await?;
     let response = candidate.wait_or_withdraw(&connected, &mut signals).await?;
     let revision = response.header.map_or(0, |header| header.revision);
-    let notices_loss = is_borrowed(call.command());
+    let notices_loss = is_etcdctl_alias(call.command());
     let Some((program, args)) = run.split_first() else {
         connected.show(&Printable::Get(&response))?;
         let deleted = notices_loss.then_some((revision, "the lock is lost"));
@@ -272,7 +270,7 @@ pub(crate) async fn lock(mut call: Call) -> Result<(), Failure> {
         .env("ETCD_LOCK_KEY", String::from_utf8_lossy(&candidate.key).as_ref())
         .env("ETCD_LOCK_REV", revision.to_string());
     let ended = match notices_loss {
-        // etcdctl lets the job run on without the lock.
+        // etcdctl does not notice the loss of the lock, and lets the job continue without it.
         false => tokio::process::Command::from(command).status().await,
         true => match Job::start(&mut command) {
             Ok(mut job) => tokio::select! {
@@ -313,12 +311,12 @@ async fn stop(job: Job, program: &str) -> String {
 pub(crate) async fn elect(mut call: Call) -> Result<(), Failure> {
     let listen = call.flags.is_set("listen");
     let args = call.args.clone();
-    let notices_loss = is_borrowed(call.command());
+    let notices_loss = is_etcdctl_alias(call.command());
     match &args[..] {
-        [name] if listen => observe(&call.connect_patiently().await?, name).await,
+        [name] if listen => observe(&call.connect_waiting().await?, name).await,
         [_] => Err(Failure::args("no proposal argument but -l not set")),
         [_, _] if listen => Err(Failure::args("proposal given but -l is set")),
-        [name, proposal] => campaign(&call.connect_patiently().await?, name, proposal, notices_loss).await,
+        [name, proposal] => campaign(&call.connect_waiting().await?, name, proposal, notices_loss).await,
         _ => Err(Failure::args("elect takes one election name argument and an optional proposal argument")),
     }
 }
@@ -345,7 +343,7 @@ async fn observe(connected: &Connected, name: &str) -> Result<(), Failure> {
     let mut signals = Signals::catch()?;
     tokio::select! {
         ended = follow_leaders(connected, name) => ended,
-        () = signals.come() => Ok(()),
+        () = signals.recv() => Ok(()),
     }
 }
 
@@ -362,7 +360,7 @@ async fn follow_leaders(connected: &Connected, name: &str) -> Result<(), Failure
         ..RangeRequest::default()
     };
     loop {
-        let mut leader = client.ask(first.clone(), None).await?;
+        let mut leader = client.call(first.clone(), None).await?;
         let revision = leader.header.as_ref().map_or(0, |header| header.revision);
         let watch = match leader.kvs.first() {
             Some(kv) => WatchCreateRequest {

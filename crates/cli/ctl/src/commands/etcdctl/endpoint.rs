@@ -11,7 +11,7 @@ use go_compat::show_duration;
 use tokio::time::Instant as Until;
 
 use crate::base::client::{Client, Settings};
-use crate::base::command::{Call, is_borrowed};
+use crate::base::command::{Call, is_etcdctl_alias};
 use crate::base::failure::{ERROR, Failure};
 use crate::base::output::{Health, Printable};
 
@@ -33,14 +33,14 @@ fn client_urls(members: Vec<Member>) -> Vec<String> {
 async fn members(call: &Call, settings: &Settings) -> Result<Vec<Member>, Failure> {
     let client = Client::connect(settings).await?;
     let until = Some(Until::now() + call.timeout());
-    let members = client.ask(MemberListRequest { linearizable: true }, until).await.map_err(|error| {
+    let members = client.call(MemberListRequest { linearizable: true }, until).await.map_err(|error| {
         let message = "failed to fetch endpoints from etcd cluster member list";
         Failure::new(ERROR, format!("{message}: {error}"))
     })?;
     Ok(members.members)
 }
 
-/// The result for a voter that has never started. It counts towards the quorum, but has no client URL to ask.
+/// The health of a voter that has never started. Such a member counts towards the quorum, but has no client URL to check.
 fn unstarted(member: &Member) -> Option<Health> {
     (member.client_ur_ls.is_empty() && !member.is_learner).then(|| Health {
         endpoint: member.peer_ur_ls.join(","),
@@ -52,8 +52,8 @@ fn unstarted(member: &Member) -> Option<Health> {
 
 pub(crate) async fn health(mut call: Call) -> Result<(), Failure> {
     let (settings, output) = call.settings().await?;
-    // etcdctl skips such voters.
-    let (endpoints, absent) = if call.flags.is_set("cluster") && is_borrowed(call.command()) {
+    // Only `cairn` reports voters that have never started; etcdctl skips them.
+    let (endpoints, absent) = if call.flags.is_set("cluster") && is_etcdctl_alias(call.command()) {
         let members = members(&call, &settings).await?;
         let absent = Vec::from_iter(members.iter().filter_map(unstarted));
         (client_urls(members), absent)
@@ -62,14 +62,14 @@ pub(crate) async fn health(mut call: Call) -> Result<(), Failure> {
     };
     let timeout = call.timeout();
     let settings = &settings;
-    let asked = endpoints.into_iter().map(|endpoint| async move {
+    let queries = endpoints.into_iter().map(|endpoint| async move {
         let settings = settings.at(&endpoint);
         let mut health = Health { endpoint, healthy: false, took: String::new(), error: String::new() };
         match Client::connect(&settings).await {
             Ok(client) => {
                 let start = Instant::now();
                 let until = Until::now() + timeout;
-                let found = trouble(&client, until).await;
+                let found = check_health(&client, until).await;
                 health.took = show_duration(found.0.unwrap_or_else(|| start.elapsed()));
                 health.error = found.1;
             }
@@ -78,7 +78,7 @@ pub(crate) async fn health(mut call: Call) -> Result<(), Failure> {
         health.healthy = health.error.is_empty();
         health
     });
-    let mut all = join_all(asked).await;
+    let mut all = join_all(queries).await;
     all.extend(absent);
     // Healthy endpoints come first.
     all.sort_by_key(|health| !health.healthy);
@@ -89,23 +89,23 @@ pub(crate) async fn health(mut call: Call) -> Result<(), Failure> {
     }
 }
 
-/// The latency of a read, and what is wrong with the endpoint; empty if nothing is.
-async fn trouble(client: &Client, until: Until) -> (Option<std::time::Duration>, String) {
+/// Returns the latency of a read, and a description of the endpoint's problem, which is empty if it is healthy.
+async fn check_health(client: &Client, until: Until) -> (Option<std::time::Duration>, String) {
     let start = Instant::now();
-    // A linearizable read. A missing permission is an answer too.
+    // This is a linearizable read. A denied read also shows that the member is healthy.
     let read =
-        client.ask(RangeRequest { key: "health".into(), ..RangeRequest::default() }, Some(until)).await;
+        client.call(RangeRequest { key: "health".into(), ..RangeRequest::default() }, Some(until)).await;
     let took = start.elapsed();
     if let Err(error) = read
         && !error.is(api::Error::PermissionDenied)
     {
         return (Some(took), error.to_string());
     }
-    let question = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
-    let message = match client.ask(question, Some(until)).await {
-        Ok(answer) if answer.alarms.is_empty() => String::new(),
-        Ok(answer) => {
-            let names = answer.alarms.iter().map(|alarm| match AlarmType::try_from(alarm.alarm) {
+    let request = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
+    let message = match client.call(request, Some(until)).await {
+        Ok(response) if response.alarms.is_empty() => String::new(),
+        Ok(response) => {
+            let names = response.alarms.iter().map(|alarm| match AlarmType::try_from(alarm.alarm) {
                 Ok(AlarmType::Nospace) => "NOSPACE ",
                 Ok(AlarmType::Corrupt) => "CORRUPT ",
                 _ => "UNKNOWN ",
@@ -122,8 +122,8 @@ pub(crate) async fn status(mut call: Call) -> Result<(), Failure> {
     let (mut all, mut failed) = (Vec::new(), false);
     for endpoint in endpoints(&call, &settings).await? {
         let client = call.client(&settings.at(&endpoint)).await?;
-        match client.ask(StatusRequest {}, Some(Until::now() + call.timeout())).await {
-            Ok(answer) => all.push((endpoint, answer)),
+        match client.call(StatusRequest {}, Some(Until::now() + call.timeout())).await {
+            Ok(response) => all.push((endpoint, response)),
             Err(error) => {
                 eprintln!("Failed to get the status of endpoint {endpoint} ({error})");
                 failed = true;
@@ -140,8 +140,8 @@ pub(crate) async fn hashkv(mut call: Call) -> Result<(), Failure> {
     let (mut all, mut last) = (Vec::new(), None);
     for endpoint in endpoints(&call, &settings).await? {
         let client = call.client(&settings.at(&endpoint)).await?;
-        match client.ask(HashKvRequest { revision }, Some(Until::now() + call.timeout())).await {
-            Ok(answer) => all.push((endpoint, answer)),
+        match client.call(HashKvRequest { revision }, Some(Until::now() + call.timeout())).await {
+            Ok(response) => all.push((endpoint, response)),
             Err(error) => {
                 eprintln!("Failed to get the hash of endpoint {endpoint} ({error})");
                 last = Some(error);

@@ -1,10 +1,6 @@
 //! The job of `cairn lock`: a program with all the processes that it starts.
 //!
-//! The job stays in this process's group, so it reads the terminal and gets Ctrl-C and Ctrl-Z as if the shell had started it.
-//! A signal to that group would also hit the rest of a pipeline or script, so the job's processes are found by their parents.
-//! On Linux this process adopts the job's orphans, which therefore stay its descendants. It does not if it has children from
-//! before the job, whose orphans it could not tell from the job's. Without adoption, an orphan is found only if it was listed
-//! while its parent lived.
+//! The job stays in this process's group, so it reads the terminal and gets Ctrl-C and Ctrl-Z as if the shell had started it. A signal to that group would also hit the rest of a pipeline or script, so the job's processes are found by their parents instead. On Linux this process adopts the job's orphans, which therefore stay its descendants. It adopts none if it already had children before the job, because their orphans would look like the job's. Without adoption, an orphan is found only if it was listed while its parent was alive.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
@@ -28,7 +24,7 @@ const PAUSE_ROUNDS: usize = 10;
 pub(crate) struct Job {
     program: Pid,
     /// The descendants from before the job, such as the `tee` in `cairn lock … > >(tee log)`.
-    strangers: Vec<Pid>,
+    preexisting: Vec<Pid>,
     /// The job's processes in the last listing.
     known: Vec<Pid>,
     child_exits: unix::Signal,
@@ -37,13 +33,13 @@ pub(crate) struct Job {
 impl Job {
     pub(crate) fn start(command: &mut Command) -> io::Result<Job> {
         let child_exits = unix::signal(SignalKind::child())?;
-        let strangers = descendants(&[], &[]);
+        let preexisting = descendants(&[], &[]);
         #[cfg(target_os = "linux")]
-        if strangers.is_empty() {
+        if preexisting.is_empty() {
             // Some sandboxes refuse the adoption of orphans. The job then runs as on other systems.
             let _ = rustix::process::set_child_subreaper(Some(getpid()));
         }
-        Ok(Job { program: Pid::from_child(&command.spawn()?), strangers, known: Vec::new(), child_exits })
+        Ok(Job { program: Pid::from_child(&command.spawn()?), preexisting, known: Vec::new(), child_exits })
     }
 
     /// Waits until the program exits, and reaps the adopted processes meanwhile.
@@ -61,7 +57,7 @@ impl Job {
 
     /// Sends SIGTERM to all processes, and SIGKILL to those that are left after [`GRACE`]. Returns those that still run.
     pub(crate) async fn stop(mut self) -> Vec<Pid> {
-        // A running process could start another one between the listing and the signal.
+        // All processes are paused first, because a running one could start another between the listing and the signal.
         let mut paused = Vec::new();
         for _ in 0..PAUSE_ROUNDS {
             let found = Vec::from_iter(self.processes().into_iter().filter(|pid| !paused.contains(pid)));
@@ -72,7 +68,7 @@ impl Job {
             paused.extend(found);
         }
         send(&paused, Signal::TERM);
-        // A shell with job control would take a child that is still paused for a suspended job, so children continue first.
+        // Children are continued before their parents, because a shell with job control would treat a child that is still paused as a suspended job.
         paused.reverse();
         send(&paused, Signal::CONT);
         let killing = Instant::now() + GRACE;
@@ -90,7 +86,7 @@ impl Job {
 
     /// The job's processes, each after its parent.
     fn processes(&mut self) -> Vec<Pid> {
-        let mut all = descendants(&self.known, &self.strangers);
+        let mut all = descendants(&self.known, &self.preexisting);
         // Without a listing, as in a container without /proc, only the program is known.
         let is_running = rustix::process::waitpid(Some(self.program), WaitOptions::NOHANG);
         if matches!(is_running, Ok(None)) && !all.contains(&self.program) {
@@ -101,18 +97,18 @@ impl Job {
     }
 }
 
-/// A signal fails only for a process that has exited or belongs to another user. The next listing shows which.
+/// Sends a signal to each process. Errors are ignored: they occur only for a process that has exited or belongs to another user, and the next listing shows which.
 fn send(processes: &[Pid], signal: Signal) {
     for pid in processes {
         let _ = kill_process(*pid, signal);
     }
 }
 
-/// The live descendants of this process, each after its parent, except for `strangers` and their descendants. The `known`
+/// The live descendants of this process, each after its parent, except for `preexisting` and their descendants. The `known`
 /// processes count as descendants even if they have become orphans.
-fn descendants(known: &[Pid], strangers: &[Pid]) -> Vec<Pid> {
+fn descendants(known: &[Pid], preexisting: &[Pid]) -> Vec<Pid> {
     let mut rest = if cfg!(target_os = "linux") { listed_in_proc() } else { listed_by_ps() };
-    rest.retain(|process| !strangers.contains(&process.id));
+    rest.retain(|process| !preexisting.contains(&process.id));
     let mut found = vec![getpid()];
     found.extend(known.iter().filter(|pid| rest.iter().any(|process| process.id == **pid)));
     rest.retain(|process| !known.contains(&process.id));
@@ -131,7 +127,7 @@ struct Process {
 }
 
 impl Process {
-    /// None for a zombie, which runs no more.
+    /// Parses the fields of a process listing. Returns `None` for a zombie, which no longer runs.
     fn parse(id: &str, state: &str, parent: &str) -> Option<Process> {
         let pid = |text: &str| Pid::from_raw(text.parse::<u32>().ok()?.try_into().ok()?);
         Some(Process { id: pid(id)?, parent: pid(parent)? }).filter(|_| !state.starts_with('Z'))
@@ -147,7 +143,7 @@ fn listed_in_proc() -> Vec<Process> {
     let read = |entry: std::fs::DirEntry| {
         let stat = std::fs::read(entry.path().join("stat")).ok()?;
         let stat = String::from_utf8_lossy(&stat);
-        // The program's name stands in parentheses, and can contain any byte.
+        // The program's name is in parentheses, and can contain any byte, so the fields are read after the last `)`.
         let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
         Process::parse(entry.file_name().to_str()?, fields.next()?, fields.next()?)
     };

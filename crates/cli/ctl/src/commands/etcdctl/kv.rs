@@ -14,7 +14,7 @@ use futures_util::stream;
 use go_compat::flags::{Flag, Flags, Kind};
 use go_compat::{int, quote, text};
 
-use crate::base::command::{Call, is_borrowed};
+use crate::base::command::{Call, is_etcdctl_alias};
 use crate::base::failure::{BAD_FEATURE, ERROR, Failure};
 use crate::base::flags::{flag, int as number, switch, text as words};
 use crate::base::output::{Format, Printable, line};
@@ -53,7 +53,7 @@ pub(crate) const DEL_FLAGS: [Flag; 4] = [
     switch("range", "delete range of keys"),
 ];
 
-/// The end of an open range.
+/// The range end that means "no upper bound".
 const OPEN: Bytes = Bytes::from_static(b"\0");
 
 const BOTH: &str = "`--prefix` and `--from-key` cannot be set at the same time, choose one";
@@ -73,7 +73,7 @@ fn open_range(key: &str, flags: &Flags) -> (Bytes, Bytes) {
 /// `--consistency`: true for a serializable read.
 ///
 /// # Errors
-/// It is neither `l` nor `s`.
+/// The value is neither `l` nor `s`.
 pub(crate) fn is_serializable(flags: &Flags) -> Result<bool, Failure> {
     match flags.text("consistency") {
         "s" => Ok(true),
@@ -123,7 +123,7 @@ pub(crate) fn get_request(args: &[String], flags: &Flags) -> Result<RangeRequest
         "VERSION" => SortTarget::Version,
         _ => return Err(bad(format!("bad sort target {}", flags.text("sort-by")))),
     };
-    // This is the default order, and costs no sorting.
+    // Ascending by key is the default order, so the member need not sort.
     let order = if (target, order) == (SortTarget::Key, SortOrder::Ascend) { SortOrder::None } else { order };
     let revision = |name: &str| flags.int(name).max(0);
     for (min, max, what) in
@@ -165,12 +165,12 @@ pub(crate) async fn read(
 ) -> Result<RangeResponse, Failure> {
     match call.flags.is_set("stream") {
         true => get_stream(connected, request).await,
-        false => Ok(connected.ask(request).await?),
+        false => Ok(connected.send(request).await?),
     }
 }
 
-/// Prints the response to `get` as its flags say.
-pub(crate) fn show_get(call: &Call, connected: &Connected, answer: &RangeResponse) -> Result<(), Failure> {
+/// Prints the response to `get` in the form that its flags select.
+pub(crate) fn show_get(call: &Call, connected: &Connected, response: &RangeResponse) -> Result<(), Failure> {
     if call.flags.is_set("count-only") && connected.output.format != Format::Fields {
         return Err(Failure::args("--count-only is only for `--write-out=fields`"));
     }
@@ -178,18 +178,18 @@ pub(crate) fn show_get(call: &Call, connected: &Connected, answer: &RangeRespons
         if connected.output.format != Format::Simple {
             return Err(Failure::args("print-value-only is only for `--write-out=simple`"));
         }
-        return connected.output.values_only().show(&Printable::Get(answer));
+        return connected.output.values_only().show(&Printable::Get(response));
     }
-    connected.show(&Printable::Get(answer))
+    connected.show(&Printable::Get(response))
 }
 
 /// Reads with the RangeStream RPC, and joins the parts.
 async fn get_stream(connected: &Connected, request: RangeRequest) -> Result<RangeResponse, Failure> {
     use crate::base::client::Error;
     let reading = async {
-        let question = stream::iter([request]);
+        let request = stream::iter([request]);
         let mut pieces =
-            connected.client.open::<_, RangeStreamResponse>(Method::RangeStream, question, false).await?;
+            connected.client.open::<_, RangeStreamResponse>(Method::RangeStream, request, false).await?;
         let mut all = RangeResponse::default();
         while let Some(piece) = pieces.message().await.map_err(Error::Refused)? {
             let Some(piece) = piece.range_response else { continue };
@@ -212,8 +212,8 @@ async fn get_stream(connected: &Connected, request: RangeRequest) -> Result<Rang
 /// # Errors
 /// The arguments or flags are invalid.
 pub(crate) fn put_request(args: &[String], flags: &Flags) -> Result<PutRequest, Failure> {
-    let few = || Failure::args("put command needs 1 argument and input from stdin or 2 arguments");
-    let key = args.first().ok_or_else(few)?;
+    let usage_error = || Failure::args("put command needs 1 argument and input from stdin or 2 arguments");
+    let key = args.first().ok_or_else(usage_error)?;
     let ignore_value = flags.is_set("ignore-value");
     if ignore_value && args.len() > 1 {
         return Err(Failure::args("put command needs only 1 argument when 'ignore-value' is set"));
@@ -225,7 +225,7 @@ pub(crate) fn put_request(args: &[String], flags: &Flags) -> Result<PutRequest, 
             let mut value = Vec::new();
             io::stdin().lock().read_to_end(&mut value)?;
             if value.is_empty() {
-                return Err(few());
+                return Err(usage_error());
             }
             value.into()
         }
@@ -245,8 +245,8 @@ pub(crate) fn put_request(args: &[String], flags: &Flags) -> Result<PutRequest, 
 pub(crate) async fn put(mut call: Call) -> Result<(), Failure> {
     let request = put_request(&call.args, &call.flags)?;
     let connected = call.connect().await?;
-    let answer = connected.ask(request).await?;
-    connected.show(&Printable::Put(&answer))
+    let response = connected.send(request).await?;
+    connected.show(&Printable::Put(&response))
 }
 
 /// The request of `del`. As in etcdctl, a range without `--range` prints a warning and waits two seconds.
@@ -287,8 +287,8 @@ pub(crate) async fn del_request(args: &[String], flags: &Flags) -> Result<Delete
 pub(crate) async fn del(mut call: Call) -> Result<(), Failure> {
     let request = del_request(&call.args, &call.flags).await?;
     let connected = call.connect().await?;
-    let answer = connected.ask(request).await?;
-    connected.show(&Printable::Del(&answer))
+    let response = connected.send(request).await?;
+    connected.show(&Printable::Del(&response))
 }
 
 pub(crate) async fn compaction(mut call: Call) -> Result<(), Failure> {
@@ -297,11 +297,11 @@ pub(crate) async fn compaction(mut call: Call) -> Result<(), Failure> {
     };
     let revision = int(revision, 10).map_err(|message| Failure::new(ERROR, message))?;
     let physical = call.flags.is_set("physical");
-    let erases = physical && is_borrowed(call.command());
+    let erases = physical && is_etcdctl_alias(call.command());
     let (settings, _) = call.settings().await?;
     let until = Some(tokio::time::Instant::now() + call.timeout());
     let client = call.client(&client::Settings { reads_kept_history: erases, ..settings }).await?;
-    client.ask(CompactionRequest { revision, physical }, until).await.map_err(|error| {
+    client.call(CompactionRequest { revision, physical }, until).await.map_err(|error| {
         let advice = "; --physical also erases kept history, which needs the role root";
         let is_denied = erases && error.is(api::Error::PermissionDenied);
         format!("{error}{}", if is_denied { advice } else { "" })

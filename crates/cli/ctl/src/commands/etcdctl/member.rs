@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::kv::is_serializable;
 use crate::base::client::Client;
-use crate::base::command::{Call, is_borrowed};
+use crate::base::command::{Call, is_etcdctl_alias};
 use crate::base::failure::Failure;
 use crate::base::output::{Format, Printable, line, text};
 use crate::connection::connected::Connected;
@@ -20,31 +20,30 @@ fn argument(call: &Call) -> Result<String, Failure> {
     Ok(word.clone())
 }
 
-/// The ID that `word` stands for; none if it is neither a number nor a member's name. etcdctl accepts only IDs, but a name is easier to
-/// know for a lost machine. Under etcdctl's name, a number is always an ID.
+/// Finds the ID of the member that `word` names. Returns `None` if `word` is neither a number nor a member's name. etcd's etcdctl accepts only IDs, but the name of a lost machine is easier to know. When run as `etcdctl`, a number is always an ID.
 pub(super) async fn find(
     call: &Call,
     client: &Client,
     until: Option<Instant>,
     word: &str,
 ) -> Result<Option<u64>, Failure> {
-    // A member that has never started has an empty name, which an unset variable must not select.
+    // An empty word is refused. A member that has never started has an empty name, and an unset shell variable must not select it.
     if word.is_empty() {
         return Err(unknown(call, word));
     }
     let number = uint(word, 16).ok();
-    if number.is_some() && !is_borrowed(call.command()) {
+    if number.is_some() && !is_etcdctl_alias(call.command()) {
         return Ok(number);
     }
-    // With an ID, the change itself reports why the cluster cannot make it.
-    let members = match client.ask(MemberListRequest { linearizable: number.is_none() }, until).await {
+    // If `word` can be an ID, a failure to list the members is ignored, because the change itself then reports why the cluster cannot make it.
+    let members = match client.call(MemberListRequest { linearizable: number.is_none() }, until).await {
         Err(_) if number.is_some() => return Ok(number),
         list => list?.members,
     };
     choose(&members, word)
 }
 
-/// A name such as `db1` is also a number.
+/// Resolves `word` in a member list. A name such as `db1` is also a hexadecimal number, so an existing ID wins, then a name, and then the bare number.
 fn choose(members: &[Member], word: &str) -> Result<Option<u64>, Failure> {
     let number = uint(word, 16).ok();
     if members.iter().any(|member| Some(member.id) == number) {
@@ -59,7 +58,7 @@ fn choose(members: &[Member], word: &str) -> Result<Option<u64>, Failure> {
     }
 }
 
-/// The error for a word that [`find`] does not know. Under etcdctl's name, it has etcdctl's text.
+/// The error for a word that [`find`] cannot resolve. When run as `etcdctl`, the error has etcdctl's text.
 pub(super) fn unknown(call: &Call, word: &str) -> Failure {
     if let (Err(why), false) = (uint(word, 16), call.program() == "cairn") {
         return Failure::args(match call.command().usage.starts_with("move-leader") {
@@ -100,28 +99,28 @@ pub(crate) async fn add(mut call: Call) -> Result<(), Failure> {
     let urls = peer_urls(&call)?;
     let connected = call.connect().await?;
     let is_learner = call.flags.is_set("learner");
-    let answer = connected.ask(MemberAddRequest { peer_ur_ls: urls, is_learner }).await?;
-    connected.show(&Printable::MemberAdd(&answer))?;
+    let response = connected.send(MemberAddRequest { peer_ur_ls: urls, is_learner }).await?;
+    connected.show(&Printable::MemberAdd(&response))?;
     if connected.output.format != Format::Simple {
         return Ok(());
     }
     // The settings for starting the new member.
-    let new = answer.member.as_ref().map_or(0, |member| member.id);
-    let founders = answer.members.iter().flat_map(|member| {
+    let new = response.member.as_ref().map_or(0, |member| member.id);
+    let initial_cluster = response.members.iter().flat_map(|member| {
         let called = if member.id == new { &name } else { &member.name };
         member.peer_ur_ls.iter().map(move |url| format!("{called}={url}"))
     });
-    let founders = founders.collect::<Vec<_>>().join(",");
+    let initial_cluster = initial_cluster.collect::<Vec<_>>().join(",");
     text(&format!(
         "\nETCD_NAME={}\nETCD_INITIAL_CLUSTER={}\nETCD_INITIAL_ADVERTISE_PEER_URLS={}\n\
          ETCD_INITIAL_CLUSTER_STATE=\"existing\"\n",
         quote(name.as_bytes()),
-        quote(founders.as_bytes()),
+        quote(initial_cluster.as_bytes()),
         quote(call.flags.text("peer-urls").as_bytes())
     ))
 }
 
-/// With `--if-exists` the command can be repeated, as a script may be.
+/// Runs `member remove`. With `--if-exists`, an unknown member is not an error, so that a script can be repeated.
 pub(crate) async fn remove(mut call: Call) -> Result<(), Failure> {
     let (word, may_be_gone) = (argument(&call)?, call.flags.is_set("if-exists"));
     let (connected, id) = connect_for(&mut call, &word).await?;
@@ -131,11 +130,11 @@ pub(crate) async fn remove(mut call: Call) -> Result<(), Failure> {
         }
         id => id.ok_or_else(|| unknown(&call, &word))?,
     };
-    match connected.ask(MemberRemoveRequest { id }).await {
+    match connected.send(MemberRemoveRequest { id }).await {
         Err(error) if may_be_gone && error.is(api::Error::MemberNotFound) => {
             line(&format!("Member {id:x} is not in the cluster; nothing was removed"))
         }
-        answer => connected.show(&Printable::MemberRemove(id, &answer?)),
+        response => connected.show(&Printable::MemberRemove(id, &response?)),
     }
 }
 
@@ -143,37 +142,37 @@ pub(crate) async fn update(mut call: Call) -> Result<(), Failure> {
     let (word, peer_ur_ls) = (argument(&call)?, peer_urls(&call)?);
     let (connected, id) = connect_for(&mut call, &word).await?;
     let id = id.ok_or_else(|| unknown(&call, &word))?;
-    let answer = connected.ask(MemberUpdateRequest { id, peer_ur_ls }).await?;
-    connected.show(&Printable::MemberUpdate(id, &answer))
+    let response = connected.send(MemberUpdateRequest { id, peer_ur_ls }).await?;
+    connected.show(&Printable::MemberUpdate(id, &response))
 }
 
 pub(crate) async fn promote(mut call: Call) -> Result<(), Failure> {
     let word = argument(&call)?;
     let (connected, id) = connect_for(&mut call, &word).await?;
     let id = id.ok_or_else(|| unknown(&call, &word))?;
-    let answer = match connected.ask(MemberPromoteRequest { id }).await {
-        // A follower cannot forward a client's certificate, and not every leader relies on its check.
+    let response = match connected.send(MemberPromoteRequest { id }).await {
+        // The request is sent to the leader directly, because a follower cannot forward a client's certificate, and not every leader relies on the follower's check of it.
         Err(error) if error.is(api::Error::NotLeader) => {
-            let leader = connected.ask(StatusRequest {}).await?.leader;
-            let members = connected.ask(MemberListRequest { linearizable: false }).await?.members;
+            let leader = connected.send(StatusRequest {}).await?.leader;
+            let members = connected.send(MemberListRequest { linearizable: false }).await?.members;
             let mut urls =
                 members.into_iter().filter(|one| one.id == leader).flat_map(|one| one.client_ur_ls);
             let url = urls.find(|url| url.starts_with("https://")).ok_or(error)?;
             call.client(&connected.settings.at(&url))
                 .await?
-                .ask(MemberPromoteRequest { id }, connected.until)
+                .call(MemberPromoteRequest { id }, connected.until)
                 .await?
         }
-        answer => answer?,
+        response => response?,
     };
-    connected.show(&Printable::MemberPromote(id, &answer))
+    connected.show(&Printable::MemberPromote(id, &response))
 }
 
 pub(crate) async fn list(mut call: Call) -> Result<(), Failure> {
     let linearizable = !is_serializable(&call.flags)?;
     let connected = call.connect().await?;
-    let answer = connected.ask(MemberListRequest { linearizable }).await?;
-    connected.show(&Printable::MemberList(&answer))
+    let response = connected.send(MemberListRequest { linearizable }).await?;
+    connected.show(&Printable::MemberList(&response))
 }
 
 #[cfg(test)]

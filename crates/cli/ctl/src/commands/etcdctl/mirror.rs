@@ -12,7 +12,7 @@ use api::key_range::prefix_end;
 use api::mvccpb::event::EventType;
 use bytes::Bytes;
 
-use crate::base::client::settings::{Secure, user};
+use crate::base::client::settings::{TlsFlags, user};
 use crate::base::client::watch::Watch;
 use crate::base::client::{Client, Settings};
 use crate::base::command::Call;
@@ -31,7 +31,7 @@ struct Mirror {
     to: Client,
     prefix: Bytes,
     destination: Bytes,
-    most: usize,
+    max_txn_ops: usize,
     copied: Arc<AtomicU64>,
 }
 
@@ -40,19 +40,19 @@ pub(crate) async fn make_mirror(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::args("make-mirror takes one destination argument"));
     };
     let destination = destination.clone();
-    let connected = call.connect_patiently().await?;
+    let connected = call.connect_waiting().await?;
     let flags = &call.flags;
     let (name, password) =
         user(flags.text("dest-user"), flags.text("dest-password"), "Destination Password: ", flags)?;
-    let secure = Secure {
+    let secure = TlsFlags {
         cert: flags.text("dest-cert"),
         key: flags.text("dest-key"),
         cacert: flags.text("dest-cacert"),
         insecure_transport: flags.is_set("dest-insecure-transport"),
-        ..Secure::default()
+        ..TlsFlags::default()
     };
     let (tls, secure) = secure.read()?;
-    let there = Settings {
+    let destination_settings = Settings {
         endpoints: vec![destination],
         tls,
         secure,
@@ -61,8 +61,8 @@ pub(crate) async fn make_mirror(mut call: Call) -> Result<(), Failure> {
         token: String::new(),
         ..connected.settings.clone()
     };
-    waiting::for_member(&call, &there).await?;
-    let to = connect(&there).await?;
+    waiting::for_member(&call, &destination_settings).await?;
+    let to = connect(&destination_settings).await?;
     let prefix = flags.text("prefix").to_owned();
     let destination = match (flags.text("dest-prefix"), flags.is_set("no-dest-prefix")) {
         ("", true) => String::new(),
@@ -73,20 +73,20 @@ pub(crate) async fn make_mirror(mut call: Call) -> Result<(), Failure> {
             return Err(Failure::args(message));
         }
     };
-    let most = usize::try_from(flags.int("max-txn-ops")).unwrap_or(0).max(1);
+    let max_txn_ops = usize::try_from(flags.int("max-txn-ops")).unwrap_or(0).max(1);
     let copied = Arc::new(AtomicU64::new(0));
     let mirror = Mirror {
         from: connected.client.clone(),
         to,
         prefix: prefix.into(),
         destination: destination.into(),
-        most,
+        max_txn_ops,
         copied: Arc::clone(&copied),
     };
     tokio::spawn(async move {
         loop {
             tokio::time::sleep(REPORT).await;
-            // If nobody reads the output, the command ends elsewhere.
+            // An error in printing the count is ignored, so that it does not stop the mirroring.
             let _ = line(&copied.load(Ordering::Relaxed).to_string());
         }
     });
@@ -113,31 +113,31 @@ impl Mirror {
         }
     }
 
-    /// Copies all keys at one revision, and returns it.
+    /// Copies all keys as of one revision, and returns that revision.
     async fn copy_all(&self) -> Result<i64, Failure> {
         let (mut key, range_end) = self.range();
         let mut revision = 0;
         loop {
             let range_end = range_end.clone();
-            let question = RangeRequest { key, range_end, limit: BATCH, revision, ..RangeRequest::default() };
-            let answer = self.from.ask(question, None).await?;
+            let request = RangeRequest { key, range_end, limit: BATCH, revision, ..RangeRequest::default() };
+            let response = self.from.call(request, None).await?;
             if revision == 0 {
-                revision = answer.header.map_or(0, |header| header.revision);
+                revision = response.header.map_or(0, |header| header.revision);
             }
-            let Some(last) = answer.kvs.last().map(|kv| kv.key.clone()) else { return Ok(revision) };
-            for kv in answer.kvs {
+            let Some(last) = response.kvs.last().map(|kv| kv.key.clone()) else { return Ok(revision) };
+            for kv in response.kvs {
                 let put = PutRequest { key: self.renamed(&kv.key), value: kv.value, ..PutRequest::default() };
-                self.to.ask(put, None).await?;
+                self.to.call(put, None).await?;
                 self.copied.fetch_add(1, Ordering::Relaxed);
             }
-            if !answer.more {
+            if !response.more {
                 return Ok(revision);
             }
             key = [&last[..], &[0]].concat().into();
         }
     }
 
-    /// Copies all changes from a revision on. A transaction stays one, up to the maximum number of operations.
+    /// Copies all changes from a revision on. The changes of one transaction are written in one transaction, as far as `--max-txn-ops` allows.
     async fn follow(&self, start_revision: i64) -> Result<(), Failure> {
         let (key, range_end) = self.range();
         let create = WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() };
@@ -150,7 +150,7 @@ impl Mirror {
             for event in notice.events {
                 let kind = event.r#type();
                 let Some(kv) = event.kv else { continue };
-                if (last != 0 && kv.mod_revision > last) || requests.len() == self.most {
+                if (last != 0 && kv.mod_revision > last) || requests.len() == self.max_txn_ops {
                     self.commit(&mut requests).await?;
                 }
                 last = kv.mod_revision;
@@ -176,7 +176,7 @@ impl Mirror {
         }
         self.copied.fetch_add(requests.len() as u64, Ordering::Relaxed);
         let success = requests.drain(..).map(|request| RequestOp { request: Some(request) }).collect();
-        self.to.ask(TxnRequest { success, ..TxnRequest::default() }, None).await?;
+        self.to.call(TxnRequest { success, ..TxnRequest::default() }, None).await?;
         Ok(())
     }
 }

@@ -25,38 +25,38 @@ fn name(call: &Call, what: &str) -> Result<String, Failure> {
 
 pub(crate) async fn add(mut call: Call) -> Result<(), Failure> {
     let name = name(&call, "add")?;
-    let connected = call.connect_patiently().await?;
-    let answer = connected.ask(AuthRoleAddRequest { name: name.clone() }).await?;
-    connected.show(&Printable::RoleAdd(&name, &answer))
+    let connected = call.connect_waiting().await?;
+    let response = connected.send(AuthRoleAddRequest { name: name.clone() }).await?;
+    connected.show(&Printable::RoleAdd(&name, &response))
 }
 
 pub(crate) async fn delete(mut call: Call) -> Result<(), Failure> {
     let role = name(&call, "delete")?;
-    let connected = call.connect_patiently().await?;
-    let answer = connected.ask(AuthRoleDeleteRequest { role: role.clone() }).await?;
-    connected.show(&Printable::RoleDelete(&role, &answer))
+    let connected = call.connect_waiting().await?;
+    let response = connected.send(AuthRoleDeleteRequest { role: role.clone() }).await?;
+    connected.show(&Printable::RoleDelete(&role, &response))
 }
 
 pub(crate) async fn get(mut call: Call) -> Result<(), Failure> {
     let role = name(&call, "get")?;
-    let connected = call.connect_patiently().await?;
-    let answer = connected.ask(AuthRoleGetRequest { role: role.clone() }).await?;
-    connected.show(&Printable::RoleGet(&role, &answer))
+    let connected = call.connect_waiting().await?;
+    let response = connected.send(AuthRoleGetRequest { role: role.clone() }).await?;
+    connected.show(&Printable::RoleGet(&role, &response))
 }
 
 pub(crate) async fn list(mut call: Call) -> Result<(), Failure> {
     if !call.args.is_empty() {
         return Err(Failure::args("role list command requires no arguments"));
     }
-    let connected = call.connect_patiently().await?;
-    let answer = connected.ask(AuthRoleListRequest {}).await?;
-    connected.show(&Printable::RoleList(&answer))
+    let connected = call.connect_waiting().await?;
+    let response = connected.send(AuthRoleListRequest {}).await?;
+    connected.show(&Printable::RoleList(&response))
 }
 
 pub(crate) async fn grant_permission(mut call: Call) -> Result<(), Failure> {
-    let [name, kind, range @ ..] = &call.args[..] else { return Err(few_to_grant()) };
+    let [name, kind, range @ ..] = &call.args[..] else { return Err(missing_grant_arguments()) };
     if range.is_empty() {
-        return Err(few_to_grant());
+        return Err(missing_grant_arguments());
     }
     let perm_type = match kind.to_uppercase().as_str() {
         "READ" => Type::Read,
@@ -66,14 +66,14 @@ pub(crate) async fn grant_permission(mut call: Call) -> Result<(), Failure> {
     };
     let (key, range_end) = self::range(range, &call.flags)?;
     let name = name.clone();
-    let connected = call.connect_patiently().await?;
+    let connected = call.connect_waiting().await?;
     let perm = Some(Permission { perm_type: perm_type.into(), key, range_end });
-    let question = AuthRoleGrantPermissionRequest { name: name.clone(), perm };
-    let answer = connected.ask(question).await?;
-    connected.show(&Printable::RoleGrant(&name, &answer))
+    let request = AuthRoleGrantPermissionRequest { name: name.clone(), perm };
+    let response = connected.send(request).await?;
+    connected.show(&Printable::RoleGrant(&name, &response))
 }
 
-fn few_to_grant() -> Failure {
+fn missing_grant_arguments() -> Failure {
     Failure::args("role grant command requires role name, permission type, and key [endkey] as its argument")
 }
 
@@ -88,10 +88,10 @@ pub(crate) async fn revoke_permission(mut call: Call) -> Result<(), Failure> {
     };
     let given_key = range[0].clone();
     let (key, range_end) = self::range(range, &call.flags)?;
-    let connected = call.connect_patiently().await?;
-    let question = AuthRoleRevokePermissionRequest { role: role.clone(), key, range_end: range_end.clone() };
-    let answer = connected.ask(question).await?;
-    connected.show(&Printable::RoleRevoke(&role, &text::bytes(&given_key), &range_end, &answer))
+    let connected = call.connect_waiting().await?;
+    let request = AuthRoleRevokePermissionRequest { role: role.clone(), key, range_end: range_end.clone() };
+    let response = connected.send(request).await?;
+    connected.show(&Printable::RoleRevoke(&role, &text::bytes(&given_key), &range_end, &response))
 }
 
 /// The range of a permission, from arguments and flags.

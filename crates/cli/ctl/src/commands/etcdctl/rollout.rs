@@ -1,8 +1,6 @@
 //! `member prepare-rollout`, which the Helm chart runs before it changes the StatefulSet.
 //!
-//! The command observes the cluster, takes the step that [`plan`] chooses, and repeats both. It needs no
-//! access to Kubernetes: a pod's metrics port reports whether the pod is ready, without TLS or a login. An
-//! upgrade that changes the certificates or the password is therefore checked like any other.
+//! The command observes the cluster, performs the step that [`plan`] chooses, and repeats both. It needs no access to Kubernetes: a pod's metrics port reports whether the pod is ready, without TLS or a login. An upgrade that changes the certificates or the password is therefore checked like any other.
 
 mod plan;
 
@@ -13,7 +11,7 @@ use futures_util::future::join_all;
 use go_compat::flags::{Flag, Kind};
 use tokio::time::{Instant, sleep};
 
-use self::plan::{Doubt, Obstacle, Pod, Step, View};
+use self::plan::{WaitReason, RefusalReason, Pod, Step, View};
 use crate::base::client::{Client, Settings, web};
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
@@ -41,9 +39,9 @@ pub(super) static FLAGS: [Flag; 4] = [
     ),
 ];
 
-/// How long a state must last to count. An election is shorter.
+/// How long a state must last before the command acts on it. This is longer than an election.
 const CONFIRMATION: Duration = Duration::from_secs(10);
-/// The command gives up before Helm does, whose default timeout is five minutes.
+/// The time after which the command gives up. It is shorter than Helm's default timeout of five minutes.
 const LIMIT: Duration = Duration::from_secs(240);
 const POLL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -60,7 +58,7 @@ struct StatefulSet {
 pub(super) async fn prepare(mut call: Call) -> Result<(), Failure> {
     let set = StatefulSet::of(&call)?;
     let previous = std::env::var("CAIRN_PREVIOUS_REPLICAS").ok().and_then(|text| text.parse().ok());
-    // The settings can be invalid, since the change may be the one that creates their Secrets.
+    // Invalid settings do not fail the command, since the pending change may be the one that creates their Secrets.
     let settings = call.settings().await.map(|(settings, _)| Settings { report: |_| {}, ..settings });
     let began = Instant::now();
     let mut lasting = (None, began);
@@ -86,23 +84,23 @@ pub(super) async fn prepare(mut call: Call) -> Result<(), Failure> {
         let lasted = lasting.1.elapsed();
         match step {
             Step::Proceed => return Ok(()),
-            Step::Wait(Doubt::NoPodReady) if lasted >= CONFIRMATION => return Ok(()),
-            // The clock of the pod's node may be ahead.
-            Step::Wait(Doubt::JustStarted(_)) if lasted >= set.ready_after + CONFIRMATION => return Ok(()),
+            Step::Wait(WaitReason::NoPodReady) if lasted >= CONFIRMATION => return Ok(()),
+            // The wait for a new pod is limited, because the clock of its node may be ahead, which makes it look new for too long.
+            Step::Wait(WaitReason::JustStarted(_)) if lasted >= set.ready_after + CONFIRMATION => return Ok(()),
             Step::Remove(at) => {
                 let member = members.iter().flatten().find(|(ordinal, _)| *ordinal == at);
                 if let (Ok((client, _)), Some(&(_, id))) = (&listed, member) {
-                    match client.ask(MemberRemoveRequest { id }, Some(Instant::now() + call.timeout())).await
+                    match client.call(MemberRemoveRequest { id }, Some(Instant::now() + call.timeout())).await
                     {
                         Ok(_) => continue,
-                        // The response is also lost if it has to come from the removed member.
+                        // An error is only recorded, and the next round checks the member list. The response is lost if it has to come from the removed member.
                         Err(error) => cause = error.to_string(),
                     }
                 }
             }
             Step::Wait(_) | Step::Refuse(_) => {}
         }
-        // A pod that a rollout is replacing returns within this time.
+        // A refusal must last this long, because a pod that a rollout is replacing returns within that time.
         let is_refused = matches!(step, Step::Refuse(_)) && lasted >= set.ready_after + CONFIRMATION;
         if is_refused || began.elapsed() >= LIMIT {
             return Err(Failure::new(ERROR, set.refusal(step, &view, &cause)));
@@ -115,7 +113,7 @@ pub(super) async fn prepare(mut call: Call) -> Result<(), Failure> {
 async fn list(settings: &Settings, timeout: Duration) -> Result<(Client, Vec<Member>), Failure> {
     let client = connect(settings).await?;
     let until = Some(Instant::now() + timeout);
-    let members = client.ask(MemberListRequest { linearizable: true }, until).await?.members;
+    let members = client.call(MemberListRequest { linearizable: true }, until).await?.members;
     Ok((client, members))
 }
 
@@ -169,18 +167,18 @@ impl StatefulSet {
         match step {
             Step::Proceed => format!("The StatefulSet {name} can be changed."),
             Step::Remove(at) => format!("Removing the member {name}-{at}."),
-            Step::Wait(Doubt::JustStarted(at)) => format!("{name}-{at} has only just started."),
-            Step::Wait(Doubt::NoPodReady) => "No pod is ready, so there is no quorum to lose.".to_owned(),
-            Step::Refuse(Obstacle::Restart(at)) => {
+            Step::Wait(WaitReason::JustStarted(at)) => format!("{name}-{at} has only just started."),
+            Step::Wait(WaitReason::NoPodReady) => "No pod is ready, so there is no quorum to lose.".to_owned(),
+            Step::Refuse(RefusalReason::Restart(at)) => {
                 format!("A restart of {name}-{at} would take the quorum. Not ready: {not_ready}.")
             }
-            Step::Refuse(Obstacle::TooFewStay) => {
+            Step::Refuse(RefusalReason::TooFewStay) => {
                 format!("The members that stay would have no quorum. Not ready: {not_ready}.")
             }
-            Step::Refuse(Obstacle::NoMemberList) => {
+            Step::Refuse(RefusalReason::NoMemberList) => {
                 format!("Members have to be removed, but the cluster cannot be read: {cause}.")
             }
-            Step::Refuse(Obstacle::NoProbes) => {
+            Step::Refuse(RefusalReason::NoProbes) => {
                 format!("The cluster runs, but no pod accepts a connection at port {}.", self.metrics_port)
             }
         }
@@ -188,15 +186,15 @@ impl StatefulSet {
 
     fn refusal(&self, step: Step, view: &View, cause: &str) -> String {
         let advice = match step {
-            Step::Refuse(Obstacle::Restart(_) | Obstacle::TooFewStay) => {
+            Step::Refuse(RefusalReason::Restart(_) | RefusalReason::TooFewStay) => {
                 "Repeat the change when these pods are ready. If they need the change, follow \"Mend a broken \
                  pod\" in docs/kubernetes.md."
             }
-            Step::Refuse(Obstacle::NoMemberList) => {
+            Step::Refuse(RefusalReason::NoMemberList) => {
                 "Change the number of members while the cluster runs, and in another upgrade than its TLS \
                  settings or password."
             }
-            Step::Refuse(Obstacle::NoProbes) => {
+            Step::Refuse(RefusalReason::NoProbes) => {
                 "Allow the pods of Jobs to reach that port. To change the port, check that all pods are ready, \
                  and skip the hooks."
             }

@@ -14,8 +14,8 @@ use go_compat::flags::Flag;
 use go_compat::{show_duration, system_words};
 
 use crate::base::cleanup::Unfinished;
-use crate::base::client::{Answers, Client, Error};
-use crate::base::command::{Call, is_borrowed};
+use crate::base::client::{Responses, Client, Error};
+use crate::base::command::{Call, is_etcdctl_alias};
 use crate::base::failure::{Failure, INTERRUPTED, is_terminal};
 use crate::base::flags::switch;
 use crate::base::log::{Field, info};
@@ -41,7 +41,7 @@ pub(crate) async fn save(mut call: Call) -> Result<(), Failure> {
     };
     let path = path.clone();
     let is_limited = call.flags.is_given("command-timeout");
-    let is_cairn = is_borrowed(call.command());
+    let is_cairn = is_etcdctl_alias(call.command());
     let (mut settings, _) = call.settings().await?;
     settings.accepts_differing_data = is_cairn && call.flags.is_set("force");
     let [endpoint] = &settings.endpoints[..] else {
@@ -65,7 +65,7 @@ pub(crate) async fn save(mut call: Call) -> Result<(), Failure> {
         if !is_cairn {
             return save_file(&client, endpoint, &path, format!("{path}.part")).await;
         }
-        // A file or a link with etcdctl's name for the download may be the operator's.
+        // `cairn` downloads into a new directory, because `{path}.part`, the name that etcdctl uses, may be a file or a link of the operator's.
         let dir = Path::new(&path).parent().filter(|dir| !dir.as_os_str().is_empty());
         let dir = dir.unwrap_or(Path::new("."));
         let scratch = Scratch::within(dir)
@@ -149,7 +149,7 @@ async fn download(client: &Client, endpoint: &str, file: &mut dyn Write) -> Resu
     Ok(version)
 }
 
-async fn next(pieces: &mut Answers<SnapshotResponse>) -> Result<Option<SnapshotResponse>, String> {
+async fn next(pieces: &mut Responses<SnapshotResponse>) -> Result<Option<SnapshotResponse>, String> {
     let failed = |status| format!("could not write snapshot: {}", Error::Refused(status));
     pieces.message().await.map_err(failed)
 }

@@ -2,8 +2,7 @@
 
 use go_compat::{text, unquote};
 
-/// Splits a line at ASCII white space. A word that begins with a quote ends with the next such quote. In double quotes it is parsed as
-/// in Go, in single quotes it is taken literally. A quote without its partner is dropped.
+/// Splits a line at ASCII white space. A word that begins with a quote ends with the next such quote. A word in double quotes is parsed as in Go, and a word in single quotes is literal. An unmatched quote is dropped.
 ///
 /// # Errors
 /// A word in double quotes has an invalid escape.
@@ -32,7 +31,7 @@ pub(crate) fn split_words(line: &str) -> Result<Vec<String>, String> {
     Ok(words)
 }
 
-/// Reads a string in double quotes or backquotes, as Go's `%q` does. Returns it and the rest of the line.
+/// Reads a string in double quotes or backquotes, as Go's `%q` does. Returns the string and the rest of the line.
 pub(crate) fn scan_quoted(line: &str) -> Option<(Vec<u8>, &str)> {
     if let Some(rest) = line.strip_prefix('`') {
         let (word, rest) = rest.split_once('`')?;
@@ -54,7 +53,7 @@ fn double_quoted_length(line: &str) -> Option<usize> {
     }
 }
 
-/// Go scans characters, so that each byte that is not UTF-8 becomes U+FFFD.
+/// Replaces each byte that is not valid UTF-8 by U+FFFD, as Go does when it scans characters.
 fn as_utf8(word: &str) -> String {
     let mut valid = String::new();
     for chunk in text::bytes(word).utf8_chunks() {

@@ -20,7 +20,7 @@ pub(crate) async fn txn(mut call: Call) -> Result<(), Failure> {
     if !call.args.is_empty() {
         return Err(Failure::args("txn command does not accept argument"));
     }
-    let connected = call.connect_patiently().await?;
+    let connected = call.connect_waiting().await?;
     let interactive = call.flags.is_set("interactive");
     let lines = Lines(Arc::new(Mutex::new(BufReader::new(io::stdin()))));
     let prompt = |message: &str| if interactive { crate::base::output::line(message) } else { Ok(()) };
@@ -38,17 +38,16 @@ pub(crate) async fn txn(mut call: Call) -> Result<(), Failure> {
     while let Some(line) = lines.next().await? {
         request.failure.push(operation(&line, call.root).await?);
     }
-    // Typing the input and receiving the response can take any time.
-    let answer = connected.client.ask(request, None).await?;
-    connected.show(&Printable::Txn(&answer))
+    // The request has no deadline, because typing the input and receiving the response can take any time.
+    let response = connected.client.call(request, None).await?;
+    connected.show(&Printable::Txn(&response))
 }
 
 /// Standard input. As in etcdctl, it has a buffer of its own, so a `put` without a value does not read the following lines.
 struct Lines(Arc<Mutex<BufReader<io::Stdin>>>);
 
 impl Lines {
-    /// The next line of a list; None at its end. If it has not arrived, another thread waits for it, so that the client meanwhile
-    /// notices a member that stops.
+    /// Reads the next line of a list, or returns `None` at the empty line that ends the list. If the line has not arrived yet, another thread waits for it, so that the client meanwhile notices a member that stops.
     async fn next(&self) -> Result<Option<String>, Failure> {
         let has_arrived = self.0.lock().unwrap_or_else(PoisonError::into_inner).buffer().contains(&b'\n');
         let input = Arc::clone(&self.0);
@@ -66,7 +65,7 @@ impl Lines {
     }
 }
 
-/// Parses a comparison such as `value("key") = "x"`, as Go scans `%q) %s %q`. Unlike in a request, all white space of Unicode separates.
+/// Parses a comparison such as `value("key") = "x"`, as Go scans `%q) %s %q`. Any Unicode white space separates its parts, whereas only ASCII white space separates the words of a request.
 fn compare(line: &str) -> Result<Compare, String> {
     let malformed = || format!("malformed comparison: {line}");
     let (target, rest) = line.split_once('(').ok_or_else(malformed)?;

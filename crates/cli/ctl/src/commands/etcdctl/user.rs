@@ -12,8 +12,8 @@ use crate::base::output::{Printable, text};
 use crate::base::password;
 
 /// The name of the user, which is the only argument.
-fn name(call: &Call, few: &str) -> Result<String, Failure> {
-    let [name] = &call.args[..] else { return Err(Failure::args(few)) };
+fn name(call: &Call, usage_error: &str) -> Result<String, Failure> {
+    let [name] = &call.args[..] else { return Err(Failure::args(usage_error)) };
     Ok(name.clone())
 }
 
@@ -35,36 +35,36 @@ pub(crate) async fn add(mut call: Call) -> Result<(), Failure> {
             (given, password)
         }
     };
-    let connected = call.connect_patiently().await?;
-    let question = AuthUserAddRequest {
+    let connected = call.connect_waiting().await?;
+    let request = AuthUserAddRequest {
         name: name.clone(),
         password,
         options: Some(UserAddOptions { no_password }),
         ..AuthUserAddRequest::default()
     };
-    let answer = connected.ask(question).await?;
-    connected.show(&Printable::UserAdd(&name, &answer))
+    let response = connected.send(request).await?;
+    connected.show(&Printable::UserAdd(&name, &response))
 }
 
 pub(crate) async fn delete(mut call: Call) -> Result<(), Failure> {
     let name = name(&call, "user delete command requires user name as its argument")?;
-    let connected = call.connect_patiently().await?;
-    let answer = connected.ask(AuthUserDeleteRequest { name: name.clone() }).await?;
-    connected.show(&Printable::UserDelete(&name, &answer))
+    let connected = call.connect_waiting().await?;
+    let response = connected.send(AuthUserDeleteRequest { name: name.clone() }).await?;
+    connected.show(&Printable::UserDelete(&name, &response))
 }
 
 pub(crate) async fn get(mut call: Call) -> Result<(), Failure> {
     let name = name(&call, "user get command requires user name as its argument")?;
-    let connected = call.connect_patiently().await?;
-    let answer = connected.ask(AuthUserGetRequest { name: name.clone() }).await?;
+    let connected = call.connect_waiting().await?;
+    let response = connected.send(AuthUserGetRequest { name: name.clone() }).await?;
     if !call.flags.is_set("detail") {
-        return connected.show(&Printable::UserGet(&name, &answer));
+        return connected.show(&Printable::UserGet(&name, &response));
     }
     text(&format!("User: {name}\n"))?;
-    for role in &answer.roles {
+    for role in &response.roles {
         text("\n")?;
-        let answer = connected.ask(AuthRoleGetRequest { role: role.clone() }).await?;
-        connected.show(&Printable::RoleGet(role, &answer))?;
+        let response = connected.send(AuthRoleGetRequest { role: role.clone() }).await?;
+        connected.show(&Printable::RoleGet(role, &response))?;
     }
     Ok(())
 }
@@ -73,18 +73,18 @@ pub(crate) async fn list(mut call: Call) -> Result<(), Failure> {
     if !call.args.is_empty() {
         return Err(Failure::args("user list command requires no arguments"));
     }
-    let connected = call.connect_patiently().await?;
-    let answer = connected.ask(AuthUserListRequest {}).await?;
-    connected.show(&Printable::UserList(&answer))
+    let connected = call.connect_waiting().await?;
+    let response = connected.send(AuthUserListRequest {}).await?;
+    connected.show(&Printable::UserList(&response))
 }
 
 pub(crate) async fn passwd(mut call: Call) -> Result<(), Failure> {
     let name = name(&call, "user passwd command requires user name as its argument")?;
     let password = new_password(&call, &name)?;
-    let connected = call.connect_patiently().await?;
-    let question = AuthUserChangePasswordRequest { name, password, ..Default::default() };
-    let answer = connected.ask(question).await?;
-    connected.show(&Printable::UserPassword(&answer))
+    let connected = call.connect_waiting().await?;
+    let request = AuthUserChangePasswordRequest { name, password, ..Default::default() };
+    let response = connected.send(request).await?;
+    connected.show(&Printable::UserPassword(&response))
 }
 
 pub(crate) async fn grant_role(mut call: Call) -> Result<(), Failure> {
@@ -92,10 +92,10 @@ pub(crate) async fn grant_role(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::args("user grant command requires user name and role name as its argument"));
     };
     let (user, role) = (user.clone(), role.clone());
-    let connected = call.connect_patiently().await?;
-    let question = AuthUserGrantRoleRequest { user: user.clone(), role: role.clone() };
-    let answer = connected.ask(question).await?;
-    connected.show(&Printable::UserGrant(&user, &role, &answer))
+    let connected = call.connect_waiting().await?;
+    let request = AuthUserGrantRoleRequest { user: user.clone(), role: role.clone() };
+    let response = connected.send(request).await?;
+    connected.show(&Printable::UserGrant(&user, &role, &response))
 }
 
 pub(crate) async fn revoke_role(mut call: Call) -> Result<(), Failure> {
@@ -103,8 +103,8 @@ pub(crate) async fn revoke_role(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::args("user revoke-role requires user name and role name as its argument"));
     };
     let (user, role) = (user.clone(), role.clone());
-    let connected = call.connect_patiently().await?;
-    let question = AuthUserRevokeRoleRequest { name: user.clone(), role: role.clone() };
-    let answer = connected.ask(question).await?;
-    connected.show(&Printable::UserRevoke(&user, &role, &answer))
+    let connected = call.connect_waiting().await?;
+    let request = AuthUserRevokeRoleRequest { name: user.clone(), role: role.clone() };
+    let response = connected.send(request).await?;
+    connected.show(&Printable::UserRevoke(&user, &role, &response))
 }

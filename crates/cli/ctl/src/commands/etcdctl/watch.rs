@@ -27,12 +27,12 @@ pub(crate) const FLAGS: [Flag; 5] = [
     switch("progress-notify", "get periodic watch progress notification from server"),
 ];
 
-/// The key and the range's end from the environment.
-type Named = Option<(String, Option<String>)>;
+/// The key and the optional range end in ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END, if they are set.
+type EnvRange = Option<(String, Option<String>)>;
 
 const BAD_NUMBER: &str = "bad number of arguments";
 
-fn named() -> Result<Named, Failure> {
+fn env_range() -> Result<EnvRange, Failure> {
     let read = |name| std::env::var(name).ok().filter(|text| !text.is_empty());
     match (read("ETCDCTL_WATCH_KEY"), read("ETCDCTL_WATCH_RANGE_END")) {
         (None, Some(end)) => Err(Failure::args(format!(
@@ -44,11 +44,11 @@ fn named() -> Result<Named, Failure> {
 }
 
 pub(crate) async fn watch(mut call: Call) -> Result<(), Failure> {
-    let named = named()?;
+    let env_range = env_range()?;
     if call.flags.is_set("interactive") {
-        return interactive(call, &named).await;
+        return interactive(call, &env_range).await;
     }
-    let (keys, run) = arguments(&call.args, &call.line, &named).map_err(Failure::args)?;
+    let (keys, run) = arguments(&call.args, &call.line, &env_range).map_err(Failure::args)?;
     let connected = call.connect().await?;
     let create = create(&keys, &call.flags).map_err(Failure::args)?;
     let watch = Watch::new(&connected.client, create, true);
@@ -56,8 +56,8 @@ pub(crate) async fn watch(mut call: Call) -> Result<(), Failure> {
     Err(Failure::new(INTERRUPTED, "watch is canceled by the server"))
 }
 
-/// The keys, and the command behind `--`. `args` does not have the `--`, so `line` is needed too.
-fn arguments(args: &[String], line: &[String], named: &Named) -> Result<(Vec<String>, Vec<String>), String> {
+/// Splits the arguments into the keys and the command after `--`. The parser has removed the `--` from `args`, so its position is found in the raw `line`.
+fn arguments(args: &[String], line: &[String], env_range: &EnvRange) -> Result<(Vec<String>, Vec<String>), String> {
     let run = match line.iter().position(|word| word == "--") {
         Some(at) => line[at + 1..].to_vec(),
         None => Vec::new(),
@@ -67,7 +67,7 @@ fn arguments(args: &[String], line: &[String], named: &Named) -> Result<(Vec<Str
         return Err(format!("{BAD_NUMBER} (found separator --, but no commands)"));
     }
     let mut keys = args[..args.len().saturating_sub(run.len())].to_vec();
-    if let Some((key, end)) = named {
+    if let Some((key, end)) = env_range {
         if !keys.is_empty() {
             return Err(format!("{BAD_NUMBER} (found conflicting environment key)"));
         }
@@ -105,7 +105,7 @@ async fn follow(
     progress: Option<Arc<Notify>>,
 ) -> Result<(), Failure> {
     loop {
-        let asked = async {
+        let progress_requested = async {
             match &progress {
                 Some(progress) => progress.notified().await,
                 None => std::future::pending().await,
@@ -113,8 +113,8 @@ async fn follow(
         };
         let notice = tokio::select! {
             notice = watch.next() => notice,
-            () = asked => {
-                watch.ask_progress();
+            () = progress_requested => {
+                watch.request_progress();
                 continue;
             }
         };
@@ -160,12 +160,12 @@ fn quoted(words: &[String]) -> String {
 }
 
 /// Reads `watch …` and `progress` from standard input. All watches run at the same time.
-async fn interactive(mut call: Call, named: &Named) -> Result<(), Failure> {
+async fn interactive(mut call: Call, env_range: &EnvRange) -> Result<(), Failure> {
     let connected = call.connect().await?;
     let (failed, mut failures) = mpsc::unbounded_channel();
     let mut watches: Vec<Arc<Notify>> = Vec::new();
     let (sender, mut lines) = mpsc::unbounded_channel();
-    // A read cannot be cancelled, so it has a thread, which ends with the process.
+    // A read of standard input cannot be cancelled, so it runs on its own thread, which ends with the process.
     std::thread::spawn(move || {
         let mut line = Vec::new();
         while io::stdin().lock().read_until(b'\n', &mut line).is_ok()
@@ -186,10 +186,10 @@ async fn interactive(mut call: Call, named: &Named) -> Result<(), Failure> {
         let words = split_words(&line).map_err(|message| Failure::new(INVALID_INPUT, message))?;
         match words.first().map(String::as_str) {
             None => eprintln!("Invalid command: {line} (watch and progress supported)"),
-            Some("watch") if words.len() < 2 && named.is_none() => {
+            Some("watch") if words.len() < 2 && env_range.is_none() => {
                 eprintln!("Invalid command {line} (command type or key is not provided)");
             }
-            Some("watch") => match open(&words[1..], named, &connected.client, call.root) {
+            Some("watch") => match open(&words[1..], env_range, &connected.client, call.root) {
                 Ok((watch, run)) => {
                     let progress = Arc::new(Notify::new());
                     watches.push(Arc::clone(&progress));
@@ -212,7 +212,7 @@ async fn interactive(mut call: Call, named: &Named) -> Result<(), Failure> {
 /// Creates the watch for a line. The error is an exit code and a message; with code 0 the command continues.
 fn open(
     line: &[String],
-    named: &Named,
+    env_range: &EnvRange,
     client: &Client,
     root: &'static Command,
 ) -> Result<(Watch, Vec<String>), (u8, String)> {
@@ -222,7 +222,7 @@ fn open(
     let mut flags = Flags::new(own);
     let bad = |message| (BAD_ARGS, message);
     let args = flags.parse(line).map_err(bad)?;
-    let (keys, run) = arguments(&args, line, named).map_err(bad)?;
+    let (keys, run) = arguments(&args, line, env_range).map_err(bad)?;
     let create = create(&keys, &flags).map_err(|message| (0, message))?;
     Ok((Watch::new(client, create, true), run))
 }

@@ -1,6 +1,6 @@
 //! `export`: the keys of one revision as JSON, one line each.
 //!
-//! The brackets are closed last, so the output of an export that fails is no valid file.
+//! The closing brackets are printed last, so the output of a failed export is not valid JSON.
 
 use api::mvccpb::KeyValue;
 
@@ -8,9 +8,9 @@ use super::meter::Meter;
 use crate::base::command::Call;
 use crate::base::failure::Failure;
 use crate::base::output::Printer;
-use crate::base::sheet;
+use crate::base::human;
 use crate::connection::cluster::Cluster;
-use crate::reading::moment::Typed;
+use crate::reading::point_in_time::RevisionFlag;
 use crate::reading::pages::Pages;
 
 pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
@@ -21,11 +21,11 @@ pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
     };
     let prefix = go_compat::text::bytes(prefix);
     let cluster = Cluster::connect(&mut call).await?;
-    sheet::is_json(&cluster.output, "export")?;
+    cluster.output.is_json("export")?;
     cluster.require_current()?;
     let mut pages = Pages::new(&cluster, &prefix);
     if call.flags.is_given("at") {
-        pages.request.revision = Typed { flag: "at", text: call.flags.text("at") }.revision(&cluster).await?;
+        pages.request.revision = RevisionFlag { flag: "at", text: call.flags.text("at") }.revision(&cluster).await?;
     }
     let mut meter = Meter::new("Exporting");
     let mut total = None;
@@ -56,7 +56,7 @@ pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
     }
     out.text("\n  ]\n}\n").flush()?;
     if done == 0 {
-        eprintln!("No key begins with {}.", sheet::key(&prefix));
+        eprintln!("No key begins with {}.", human::key(&prefix));
     }
     Ok(())
 }
@@ -70,13 +70,13 @@ pub(super) fn entry(pair: &KeyValue, out: &mut Printer) {
     out.text("}");
 }
 
-/// `"name": "text"`, or `"name_base64": "…"` for bytes that are not text.
+/// Prints a field as `"name": "text"`, or as `"name_base64": "…"` for bytes that are not text.
 fn field(name: &str, bytes: &[u8], out: &mut Printer) {
     let is_binary = |letter: char| letter.is_control() && !matches!(letter, '\n' | '\r' | '\t');
     out.text("\"").text(name);
     match std::str::from_utf8(bytes) {
         Ok(text) if go_compat::text::is_printable_ascii(bytes) || !text.contains(is_binary) => {
-            // A vector accepts all bytes.
+            // Writing to a `Vec` cannot fail.
             let _ = serde_json::to_writer(&mut out.text("\": ").buffer, text);
         }
         _ => _ = out.text("_base64\": ").base64(bytes),

@@ -1,15 +1,15 @@
-//! `get`: etcdctl's, with `--at` and with readable values.
+//! `cairn get`: etcdctl's `get`, with `--at` and with human-readable values.
 
 use tokio::time::Instant;
 
 use crate::base::command::Call;
 use crate::base::failure::{BAD_CONNECTION, ERROR, Failure};
 use crate::base::output::Format;
-use crate::base::sheet;
+use crate::base::human;
 use crate::commands::etcdctl::kv;
 use crate::connection::cluster::Cluster;
 use crate::connection::connected::Connected;
-use crate::reading::moment::Typed;
+use crate::reading::point_in_time::RevisionFlag;
 
 pub(super) async fn get(mut call: Call) -> Result<(), Failure> {
     let at = call.flags.text("at").to_owned();
@@ -18,7 +18,7 @@ pub(super) async fn get(mut call: Call) -> Result<(), Failure> {
     }
     let mut request = kv::get_request(&call.args, &call.flags)?;
     let cluster = match Cluster::connect(&mut call).await {
-        // The exit code of `etcdctl get`, which is 2 only if a login fails.
+        // The exit code must be that of `etcdctl get`, which is 2 only if a login fails.
         Err(failure)
             if failure.code == BAD_CONNECTION && at.is_empty() && call.flags.text("user").is_empty() =>
         {
@@ -27,7 +27,7 @@ pub(super) async fn get(mut call: Call) -> Result<(), Failure> {
         connected => connected?,
     };
     if !at.is_empty() {
-        request.revision = Typed { flag: "at", text: &at }.revision(&cluster).await?;
+        request.revision = RevisionFlag { flag: "at", text: &at }.revision(&cluster).await?;
     }
     if !request.serializable {
         cluster.require_current()?;
@@ -40,18 +40,18 @@ pub(super) async fn get(mut call: Call) -> Result<(), Failure> {
         output: cluster.output,
         settings: cluster.settings.clone(),
         until,
-        patience: None,
+        max_wait: None,
     };
     let mut response = kv::read(&call, &connected, request).await?;
-    // A pipe gets the bytes as they are, unless it asks for YAML.
+    // A pipe gets the bytes as they are, unless `--yaml` is given.
     let is_readable = tty::stdout().is_terminal() || call.flags.is_set("yaml");
     if is_readable && cluster.output.format == Format::Simple && !call.flags.is_set("hex") {
         for pair in &mut response.kvs {
             let value = match call.flags.is_set("raw") {
-                true => sheet::printable(&pair.value),
-                false => sheet::readable(&pair.value, call.flags.is_set("show-secrets")),
+                true => human::printable(&pair.value),
+                false => human::readable(&pair.value, call.flags.is_set("show-secrets")),
             };
-            (pair.key, pair.value) = (sheet::printable(&pair.key).into(), value.into());
+            (pair.key, pair.value) = (human::printable(&pair.key).into(), value.into());
         }
     }
     kv::show_get(&call, &connected, &response)?;

@@ -1,7 +1,6 @@
 //! `import`: writes the keys of a file.
 //!
-//! The whole file is checked, and compared with the cluster, before anything is written. Memory holds only a [`Decision`] for each
-//! key. Asking and writing are those of `undo`, so a key that changes after the plan stays, and the same command resumes an import.
+//! The whole file is checked, and compared with the cluster, before anything is written. Memory holds only a [`Decision`] for each key. The prompt and the writing are shared with `undo`. So a key that changes after the plan was made is left alone, and repeating the command resumes an import.
 
 mod formats;
 mod probe;
@@ -27,7 +26,7 @@ use crate::base::command::Call;
 use crate::base::failure::Failure;
 use crate::base::flags::ttl;
 use crate::base::output::Printer;
-use crate::base::{sheet, shell};
+use crate::base::{human, shell};
 use crate::connection::cluster::Cluster;
 use crate::connection::link::failure;
 use crate::writing::consent::{self, Consent, Plan};
@@ -40,22 +39,22 @@ use crate::writing::write::{self, Batches, RequestSize, Written};
 const ROW_OVERHEAD: i64 = 64;
 const TENANT_OVERHEAD: i64 = 10;
 
-/// What happens to a key of the file. [`Action::PutBack`] creates it.
+/// What happens to a key of the file. Here [`Action::PutBack`] means that the key is created.
 #[derive(Clone, Copy)]
 struct Decision {
     action: Action,
-    /// Its `mod_revision` when the plan was made; 0 if it did not exist.
+    /// The key's `mod_revision` when the plan was made; 0 if it did not exist.
     seen: i64,
-    /// Its lease then, if it keeps that.
+    /// The lease that the key has in the cluster and keeps, or 0.
     lease: i64,
-    /// Whether the import removes its lease.
+    /// Whether the import removes the key's lease.
     loses_lease: bool,
-    /// Its bytes then.
+    /// The size of the key and its value in the cluster when the plan was made.
     replaced: u32,
 }
 
 impl Decision {
-    /// `granted` is the lease of `--ttl`, or 0.
+    /// Builds the step that writes an entry. `granted` is the ID of the lease for `--ttl`, or 0.
     fn step(self, entry: Entry, granted: i64) -> Step {
         let lease = if self.lease == 0 && entry.lease != 0 { granted } else { self.lease };
         let wanted = KeyValue { key: entry.key.clone(), value: entry.value, lease, ..KeyValue::default() };
@@ -78,7 +77,7 @@ pub(super) async fn import(mut call: Call) -> Result<(), Failure> {
     }
     let source = Source::read(path, &call.flags)?;
     let cluster = Cluster::connect_to_voter(&mut call).await?;
-    let is_json = sheet::is_json(&cluster.output, "import")?;
+    let is_json = cluster.output.is_json("import")?;
     consent::announce(&cluster).await?;
     let tenants = match cluster.link().overview().await {
         Err(error) if error.is(api::Error::PermissionDenied) => None,
@@ -101,7 +100,7 @@ pub(super) async fn import(mut call: Call) -> Result<(), Failure> {
     import.plan().await?;
     import.warn();
     match consent::obtain(&call, &cluster, is_json, &import).await? {
-        Consent::NotNeeded => consent::say(is_json, "Nothing was written.\n"),
+        Consent::NotNeeded => consent::print_text(is_json, "Nothing was written.\n"),
         Consent::InAdvance | Consent::Answered => import.run(ttl).await,
     }
 }
@@ -112,19 +111,19 @@ struct Import<'a> {
     cluster: &'a Cluster,
     source: &'a Source,
     is_json: bool,
-    /// False if the overview was denied, which only root gets.
+    /// Whether the user may read all keys. False if the overview was denied, which only root may read.
     may_read_all: bool,
-    /// In the order of the file.
+    /// The decision for each key, in the order of the file.
     decisions: Vec<Decision>,
-    /// What the writes add to the database.
+    /// The bytes that the writes add to the database.
     bytes: i64,
     /// The key with the largest request.
     largest: Option<(Entry, Decision)>,
     /// Whether a key is written that needs the lease of `--ttl`.
     has_leased: bool,
-    /// The keys of `--include-leased` that keep a lease although they have none in the file.
+    /// The number of keys that keep their lease with `--include-leased`, although they have none in the file.
     expiring: usize,
-    /// Each with the bytes that the writes add to it.
+    /// The tenants, each with the bytes that the writes add to it.
     tenants: Vec<(Tenant, i64)>,
     rates: Rates,
 }
@@ -148,18 +147,18 @@ impl<'a> Import<'a> {
         Ok(())
     }
 
-    /// Points out what the user may not expect of the plan.
+    /// Prints notes about effects of the plan that the user may not expect.
     fn warn(&self) {
         let is_newer = |one: &&Decision| one.action == Action::Change && self.source.predates(one.seen);
         if let keys @ 1.. = self.decisions.iter().filter(is_newer).count() {
-            let keys = sheet::count(keys, "key", "keys");
+            let keys = human::count(keys, "key", "keys");
             eprintln!(
                 "Note: if the file is from this cluster, the import overwrites {keys} that changed after the \
                  export."
             );
         }
         if self.expiring > 0 {
-            let keys = sheet::count(self.expiring, "key has", "keys have");
+            let keys = human::count(self.expiring, "key has", "keys have");
             eprintln!(
                 "Note: {keys} a lease in the cluster but none in the file, and will expire. To make such keys \
                  permanent, add --without-lease."
@@ -174,7 +173,7 @@ impl<'a> Import<'a> {
         let flags = &self.call.flags;
         let lease = now.map_or(0, |now| now.lease);
         let lacks_lease = entry.lease != 0 && lease == 0;
-        // Such a key will expire, which the file does not ask for.
+        // A key with a lease only in the cluster will expire, although the file has it as permanent.
         let has_extra_lease = entry.lease == 0 && lease != 0;
         let loses_lease = has_extra_lease && flags.is_set("without-lease");
         let gets_lease = lacks_lease && flags.is_given("ttl");
@@ -189,7 +188,7 @@ impl<'a> Import<'a> {
             Some(_) => Action::Change,
             None => Action::PutBack,
         };
-        if action.writes() && !self.source.about.has_values && !flags.is_set("empty-values") {
+        if action.writes() && !self.source.info.has_values && !flags.is_set("empty-values") {
             let why = "would get an empty value: the file has no values, like the output of `etcdctl get \
                        --keys-only`. If all values are meant to be empty, add --empty-values";
             return Err(self.source.refusal(entry, why));
@@ -236,12 +235,12 @@ impl<'a> Import<'a> {
         Ok(())
     }
 
-    /// Finds the keys that the members would refuse. A dry run does not, so that it needs only the permission to read.
-    async fn rehearse(&self) -> Result<(), Failure> {
+    /// Sends requests that change nothing, to find keys that the members would refuse. A dry run skips this, so that it needs only the permission to read.
+    async fn check_requests(&self) -> Result<(), Failure> {
         let Some((entry, decision)) = &self.largest else { return Ok(()) };
         self.probe().check_size(entry, write::request(&decision.step(entry.clone(), 0))).await?;
-        // Only root gets the overview.
-        if self.cluster.ask(OverviewRequest {}).await.is_ok() {
+        // Only root may read the overview, and root may write all keys, so the permissions need no check.
+        if self.cluster.send(OverviewRequest {}).await.is_ok() {
             return Ok(());
         }
         let mut meter = Meter::new("Checking permissions");
@@ -255,7 +254,7 @@ impl<'a> Import<'a> {
         Ok(())
     }
 
-    /// Writes the plan, and leaves the results in `decisions`. Returns why it stopped early.
+    /// Writes the plan, and updates `decisions` with the results. Returns the reason if it stopped early.
     async fn write(&mut self, granted: i64, reverse: &mut Reverse) -> Result<Option<Failure>, Failure> {
         let cluster = self.cluster;
         let mut rules = Rules::default();
@@ -284,8 +283,8 @@ impl<'a> Import<'a> {
     }
 
     async fn run(mut self, ttl: Option<i64>) -> Result<(), Failure> {
-        self.rehearse().await?;
-        // It is renewed until the import ends.
+        self.check_requests().await?;
+        // The session renews the lease until the import ends.
         let granted = match ttl.filter(|_| self.has_leased) {
             Some(ttl) => Session::start(&self.cluster.link().client, ttl).await.map_err(failure)?.lease,
             None => 0,
@@ -295,19 +294,19 @@ impl<'a> Import<'a> {
         let stop = self.write(granted, &mut reverse).await?;
         crate::base::default_signals::restore();
         self.list(|action| self.is_json || !action.writes())?;
-        consent::say(self.is_json, &report::summary(&self.decisions, true))?;
+        consent::print_text(self.is_json, &report::summary(&self.decisions, true))?;
         if let keys @ 1.. = report::count(&self.decisions, Action::AlreadyDone).saturating_sub(unchanged) {
-            let keys = sheet::count(keys, "key", "keys");
+            let keys = human::count(keys, "key", "keys");
             eprintln!(
                 "Note: undoing this import will not revert {keys} that another client or a retried request \
                  had just written with the same value."
             );
         }
-        consent::say(self.is_json, &reverse.text(self.cluster).await)?;
+        consent::print_text(self.is_json, &reverse.text(self.cluster).await)?;
         if let Some(Failure { message, code }) = stop {
             let why = message.unwrap_or_default();
             let [done, all] =
-                [self.decisions.len(), self.source.count].map(|keys| sheet::number(keys as i64));
+                [self.decisions.len(), self.source.count].map(|keys| human::number(keys as i64));
             let resume = self.command();
             return Err(Failure::new(
                 code,
@@ -327,31 +326,31 @@ impl Plan for Import<'_> {
         report::shortfall(&self.decisions).map(|keys| format!("not everything was imported: {keys}").into())
     }
 
-    /// What it overwrites comes last, so that it is on the screen with the question.
+    /// Prints the plan. The keys that it overwrites come last, so that they are still on the screen at the prompt.
     fn show(&self) -> Result<(), Failure> {
         self.list(|action| action != Action::Change)?;
         self.list(|action| action == Action::Change)?;
         let left = report::shortfall(&self.decisions).map(|keys| format!("Not imported: {keys}.\n"));
         let summary = report::summary(&self.decisions, false);
-        consent::say(self.is_json, &format!("{summary}{}", left.unwrap_or_default()))
+        consent::print_text(self.is_json, &format!("{summary}{}", left.unwrap_or_default()))
     }
 
-    /// Checks the quotas. Exceeding that of the cluster would stop all writers.
+    /// Checks the quotas of the tenants and of the cluster. Exceeding the cluster's quota would stop all writers.
     async fn check(&self) -> Result<(), Failure> {
         for (tenant, growth) in self.tenants.iter().filter(|(_, growth)| *growth > 0) {
             let sum = Step { growth: *growth, ..Step::new(tenant.prefix.clone(), Action::PutBack, None, 0) };
             quota::check(std::slice::from_ref(tenant), &[sum])?;
         }
         // etcd 3.5 reports no quota, and 3.6 may report it only to root.
-        let member = self.cluster.ask(StatusRequest {}).await.unwrap_or_default();
+        let member = self.cluster.send(StatusRequest {}).await.unwrap_or_default();
         let room = (member.db_size_quota - member.db_size_in_use).max(0);
         if member.db_size_quota <= 0 || self.bytes <= room {
             return Ok(());
         }
         let why = format!(
             "the import would write {}, but only {} of the database quota is free",
-            sheet::size(self.bytes),
-            sheet::size(room)
+            human::size(self.bytes),
+            human::size(room)
         );
         Err(Failure::from(format!("nothing was written: {why}; raise --quota-backend-bytes")))
     }

@@ -1,8 +1,6 @@
 //! `ls`: one level of folders and keys.
 //!
-//! A page that ends inside a folder is followed by one that begins after it. Pages grow as for any list, so one request covers many
-//! small folders. Once a page of the full size lies within one folder, they start small again, so large folders are hardly read.
-//! `-l` shows no value inside a folder, so it asks for values only while the pages have keys outside of folders.
+//! If a page ends inside a folder, the next page begins after that folder. Pages grow as for any list, so one request covers many small folders. Once a page of the full size lies within one folder, the pages start small again, so that little of a large folder is read. `-l` shows no value inside a folder, so values are requested only while the pages have keys outside of folders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,12 +13,13 @@ use go_compat::text;
 use crate::base::command::Call;
 use crate::base::failure::Failure;
 use crate::base::output::Printer;
-use crate::base::sheet::{self, Sheet};
+use crate::base::human;
+use crate::base::table::Table;
 use crate::connection::cluster::Cluster;
 use crate::connection::link::failure;
 use crate::reading::pages::Pages;
 
-/// The leases whose TTL is requested at once.
+/// The number of leases whose TTL is requested concurrently.
 const CONCURRENT: usize = 64;
 /// The characters of a value that `-l` shows.
 const VALUE_WIDTH: usize = 200;
@@ -45,7 +44,7 @@ pub(super) async fn list(mut call: Call) -> Result<(), Failure> {
     }
     let is_long = call.flags.is_set("long");
     let cluster = Cluster::connect(&mut call).await?;
-    let is_json = sheet::is_json(&cluster.output, "ls")?;
+    let is_json = cluster.output.is_json("ls")?;
     cluster.require_current()?;
     let open = |prefix: &Bytes| {
         let mut pages = Pages::new(&cluster, prefix);
@@ -54,13 +53,13 @@ pub(super) async fn list(mut call: Call) -> Result<(), Failure> {
     };
     let mut pages = open(&prefix);
     let mut response = pages.read().await;
-    // A role usually grants `/app/`, which is less than `/app`.
+    // If the prefix is denied, it is retried with the separator, because a role usually grants `/app/`, which covers less than `/app`.
     let is_denied = response.as_ref().is_err_and(|error| error.is(api::Error::PermissionDenied));
     if is_denied && !prefix.ends_with(&separator) {
         pages = open(&Bytes::from([&prefix[..], &separator[..]].concat()));
         response = pages.read().await;
     }
-    let mut table = Sheet::new(&[" name", "size", "ttl", " value"]);
+    let mut table = Table::new(&[" name", "size", "ttl", " value"]);
     let (mut out, mut is_empty) = (Printer::new(), true);
     loop {
         let mut entries = match response {
@@ -75,14 +74,14 @@ pub(super) async fn list(mut call: Call) -> Result<(), Failure> {
             match ttls.as_ref() {
                 ttls if is_json => entry.print_json(ttls, &mut out),
                 Some(ttls) => table.rows.push(entry.row(ttls)),
-                None => sheet::print_key(entry.name(), &mut out).end_line(),
+                None => human::print_key(entry.name(), &mut out).end_line(),
             }
         }
         out.flush()?;
         response = pages.read().await;
     }
     if is_empty {
-        eprintln!("No key begins with {}.", sheet::key(&prefix));
+        eprintln!("No key begins with {}.", human::key(&prefix));
     }
     if table.rows.is_empty() { Ok(()) } else { table.print() }
 }
@@ -109,7 +108,7 @@ fn plan_next_page(pages: &mut Pages<'_>, entries: &mut Vec<Entry>, is_long: bool
     }
 }
 
-/// The entries of a page. A separator that the prefix lacks is no level, so `/app` lists the contents of `/app/`.
+/// Groups the keys of a page into entries. A separator directly after the prefix does not count as a level, so `/app` lists the contents of `/app/`.
 fn entries(pairs: Vec<KeyValue>, prefix: &[u8], separator: &[u8]) -> Vec<Entry> {
     let start = prefix.len() + usize::from(!prefix.ends_with(separator));
     let mut entries = Vec::with_capacity(pairs.len());
@@ -135,8 +134,8 @@ async fn ttls(cluster: &Cluster, entries: &[Entry]) -> Result<Ttls, Failure> {
     };
     let leases: BTreeSet<i64> = entries.iter().filter_map(lease).collect();
     let requests = leases.into_iter().map(|id| async move {
-        let response = cluster.ask(LeaseTimeToLiveRequest { id, keys: false }).await;
-        // A lease that has just expired has -1.
+        let response = cluster.send(LeaseTimeToLiveRequest { id, keys: false }).await;
+        // A lease that has just expired has the TTL -1.
         response.map(|lease| (id, lease.ttl.max(0))).map_err(failure)
     });
     stream::iter(requests).buffer_unordered(CONCURRENT).try_collect().await
@@ -149,11 +148,11 @@ impl Entry {
     }
 
     fn row(&self, ttls: &Ttls) -> Vec<String> {
-        let name = sheet::key(self.name());
+        let name = human::key(self.name());
         let Entry::Key(pair) = self else { return vec![name, "-".into(), "-".into(), String::new()] };
         let ttl =
             ttls.get(&pair.lease).map(|ttl| go_compat::duration::show(ttl.saturating_mul(1_000_000_000)));
-        let size = sheet::size(pair.value.len() as i64);
+        let size = human::size(pair.value.len() as i64);
         vec![name, size, ttl.unwrap_or_else(|| "-".to_owned()), one_line(&pair.value)]
     }
 
@@ -171,14 +170,14 @@ impl Entry {
     }
 }
 
-/// The beginning of a value. That of a Kubernetes object could show a Secret.
+/// Formats the beginning of a value on one line. A Kubernetes object gets only a placeholder, because it could show a Secret.
 fn one_line(value: &[u8]) -> String {
     if kubernetes::can_render(value) {
         return "(Kubernetes object)".to_owned();
     }
     // A character has at most four bytes.
     let head = &value[..value.len().min(4 * (VALUE_WIDTH + 1))];
-    let line = sheet::name(&sheet::printable(head));
+    let line = human::one_line(&human::printable(head));
     match (line.len() > VALUE_WIDTH).then(|| line.char_indices().nth(VALUE_WIDTH)).flatten() {
         Some((end, _)) => format!("{}…", &line[..end]),
         None => line,

@@ -1,11 +1,11 @@
 //! The progress of a command that handles many keys.
 
-use crate::base::sheet;
+use crate::base::human;
 
-/// The keys between two updates. Fewer keys show no progress.
+/// The number of keys between two updates. A command with fewer keys shows no progress.
 const STEP: usize = 2_000;
 
-/// The last line of standard error, if that is a terminal. It is erased at the end.
+/// A progress line at the bottom of standard error, if that is a terminal. The line is erased when this value is dropped.
 pub(super) struct Meter {
     phase: &'static str,
     shown: usize,
@@ -22,8 +22,8 @@ impl Meter {
         }
         self.shown = done;
         if tty::stderr().is_screen() {
-            let total = total.map(|total| format!(" of {}", sheet::number(total as i64))).unwrap_or_default();
-            tty::stderr().progress(&format!("{}: {}{total} keys", self.phase, sheet::number(done as i64)));
+            let total = total.map(|total| format!(" of {}", human::number(total as i64))).unwrap_or_default();
+            tty::stderr().progress(&format!("{}: {}{total} keys", self.phase, human::number(done as i64)));
         }
     }
 }

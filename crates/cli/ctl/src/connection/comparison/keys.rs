@@ -1,7 +1,6 @@
 //! Compares the keys of members by their hashes at one revision.
 //!
-//! Two hashes are comparable if both members have compacted to the same revision, and a key exists at the hashed revision. Without any
-//! key, etcd also hashes the rows that a running compaction has yet to delete. A difference counts when it is seen for the second time.
+//! Two hashes are comparable if both members have compacted to the same revision, and a key exists at the hashed revision. Without any key, etcd also hashes the rows that a running compaction has yet to delete. A difference is reported only when a second comparison finds one too.
 
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use super::catch_up;
 use crate::base::client::Error;
 use crate::connection::link::{Link, reason};
 
-/// The pause before hashes are asked for again.
+/// The pause before the hashes are requested again.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// The result of [`compare`].
@@ -22,11 +21,11 @@ pub(crate) enum Keys {
     Same {
         revision: i64,
     },
-    /// The revision and the hashes, in a sentence.
+    /// The hashes differ. The text is a sentence with the revision and the hashes.
     Different(String),
     /// The members have compacted to different revisions.
     CompactedDifferently,
-    /// Why the hashes prove nothing, or could not be read.
+    /// The hashes prove nothing, or could not be read. The text has the reason.
     NotCompared(String),
 }
 
@@ -43,12 +42,12 @@ struct NoHash {
     is_denied: bool,
 }
 
-/// Compares voters, given with their names. While their hashes are not comparable, it retries for `patience`.
-pub(crate) async fn compare(members: &[(String, Link)], patience: Duration) -> Keys {
-    let until = Instant::now() + patience;
+/// Compares voters, given with their names. While their hashes are not comparable, it retries for up to `max_wait`.
+pub(crate) async fn compare(members: &[(String, Link)], max_wait: Duration) -> Keys {
+    let until = Instant::now() + max_wait;
     let mut has_differed = false;
     loop {
-        let keys = match compare_once(members, patience).await {
+        let keys = match compare_once(members, max_wait).await {
             Ok(keys) => keys,
             Err(NoHash { why, is_denied: true }) => return Keys::NotCompared(why),
             Err(NoHash { why, is_denied: false }) => Keys::NotCompared(why),
@@ -62,34 +61,34 @@ pub(crate) async fn compare(members: &[(String, Link)], patience: Duration) -> K
     }
 }
 
-async fn compare_once(members: &[(String, Link)], patience: Duration) -> Result<Keys, NoHash> {
+async fn compare_once(members: &[(String, Link)], max_wait: Duration) -> Result<Keys, NoHash> {
     let no_hash = |name: &str, error: Error| NoHash {
         is_denied: error.is(api::Error::PermissionDenied) || error.is(api::Error::UserEmpty),
         why: format!("cannot get the hash of {name}: {}", reason(error)),
     };
     let statuses = || {
         try_join_all(members.iter().map(|(name, link)| async move {
-            link.ask(StatusRequest {}).await.map_err(|error| no_hash(name, error))
+            link.send(StatusRequest {}).await.map_err(|error| no_hash(name, error))
         }))
     };
     let goal = statuses().await?.iter().map(|status| status.raft_index).max().unwrap_or(0);
     let mut behind = None;
     for (name, link) in members {
-        if let Err(why) = catch_up(link, goal, patience).await {
+        if let Err(why) = catch_up(link, goal, max_wait).await {
             behind = Some(format!("cannot compare the latest writes of {name}: {why}"));
             break;
         }
     }
-    // All members have this revision. Unless one is behind, it includes every write that was committed before.
+    // All members have the lowest revision. Unless a member is behind, that revision includes every write that was committed before this comparison.
     let revision = statuses().await?.iter().map(|status| status.header.unwrap_or_default().revision).min();
     let revision = revision.unwrap_or(0);
     let hashes = try_join_all(members.iter().map(|(member, link)| async move {
-        let hash = link.ask_to_read_all(HashKvRequest { revision }).await;
+        let hash = link.send_with_time_to_read(HashKvRequest { revision }).await;
         let hash = hash.map_err(|error| no_hash(member, error))?;
         Ok(Hash { member, compact_revision: hash.compact_revision, value: hash.hash })
     }))
     .await?;
-    let keys = judge(revision, &hashes);
+    let keys = compare_hashes(revision, &hashes);
     let is_compacted = hashes.iter().any(|hash| hash.compact_revision > 0);
     if matches!(keys, Keys::Different(_)) && is_compacted && have_no_keys(members, revision).await {
         return Ok(Keys::NotCompared(
@@ -98,11 +97,11 @@ async fn compare_once(members: &[(String, Link)], patience: Duration) -> Result<
                 .to_owned(),
         ));
     }
-    // A member can be behind because the others refuse it for its data.
+    // Different hashes are reported even if a member is behind, because the others may refuse that member precisely for its different data.
     Ok(behind.filter(|_| !matches!(keys, Keys::Different(_))).map_or(keys, Keys::NotCompared))
 }
 
-fn judge(revision: i64, hashes: &[Hash<'_>]) -> Keys {
+fn compare_hashes(revision: i64, hashes: &[Hash<'_>]) -> Keys {
     for one in hashes {
         let comparable = hashes.iter().filter(|other| other.compact_revision == one.compact_revision);
         if comparable.clone().any(|other| other.value != one.value) {
@@ -129,7 +128,7 @@ async fn have_no_keys(members: &[(String, Link)], revision: i64) -> bool {
         count_only: true,
         ..RangeRequest::default()
     };
-    let counts = join_all(members.iter().map(|(_, link)| link.ask(count.clone()))).await;
+    let counts = join_all(members.iter().map(|(_, link)| link.send(count.clone()))).await;
     counts.iter().all(|counted| counted.as_ref().is_ok_and(|counted| counted.count == 0))
 }
 
@@ -139,14 +138,14 @@ mod tests {
 
     #[test]
     fn hashes_are_compared_at_equal_compacted_revisions() {
-        let judged = |all: [(i64, u32); 3]| {
+        let compared = |all: [(i64, u32); 3]| {
             let hashes = all.into_iter().zip(["a", "b", "c"]);
             let hash = |((compact_revision, value), member)| Hash { member, compact_revision, value };
-            judge(9, &Vec::from_iter(hashes.map(hash)))
+            compare_hashes(9, &Vec::from_iter(hashes.map(hash)))
         };
-        assert_eq!(judged([(5, 1), (5, 1), (5, 1)]), Keys::Same { revision: 9 });
-        assert_eq!(judged([(5, 1), (7, 2), (5, 1)]), Keys::CompactedDifferently);
-        let found = judged([(7, 2), (5, 1), (5, 3)]);
+        assert_eq!(compared([(5, 1), (5, 1), (5, 1)]), Keys::Same { revision: 9 });
+        assert_eq!(compared([(5, 1), (7, 2), (5, 1)]), Keys::CompactedDifferently);
+        let found = compared([(7, 2), (5, 1), (5, 3)]);
         assert!(
             matches!(&found, Keys::Different(what) if what.ends_with("(b: 00000001, c: 00000003)")),
             "{found:?}"

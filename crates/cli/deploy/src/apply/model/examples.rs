@@ -1,9 +1,9 @@
-//! Single facts that the model does not draw, each beside the nearest honest use.
+//! Examples for facts that the randomized model does not generate. Each refusal is tested beside the most similar case that is allowed.
 
 use super::*;
 use crate::apply::facts::{Facts, Machine, Server, Share};
 
-/// The members `m0` to `m2` and the standby `m3`.
+/// A goal and facts for the members `m0` to `m2` and the standby `m3`.
 struct Case {
     goal: Goal,
     facts: Facts,
@@ -60,19 +60,19 @@ impl Case {
     }
 
     fn listen(&mut self, address: &str) -> &mut Case {
-        self.machine("m1").survey.listeners.push(address.parse().unwrap());
+        self.machine("m1").preflight.listeners.push(address.parse().unwrap());
         self
     }
 
     fn forget(&mut self, resolver: &str, name: &str) {
-        self.machine(resolver).survey.unresolved.insert(name.to_owned());
+        self.machine(resolver).preflight.unresolved.insert(name.to_owned());
     }
 
     fn lose_ssh(&mut self, hosts: &str) {
         self.facts.machines.extend(hosts.split(' ').map(|host| (host.to_owned(), Err(String::new()))));
     }
 
-    /// The machine writes encrypted backups, and the folder has these settings instead.
+    /// Makes `m1` write encrypted backups, and gives the folder the settings `wanted` instead.
     fn encrypted(&mut self, wanted: &[(&str, &str)]) {
         self.edit("BACKUP_URL", "s3://b").edit("BACKUP_KEY_FILE", "/etc/cairn/key").overwrite();
         let machine = self.machine("m1");
@@ -104,7 +104,7 @@ fn check(mut model: Model, examples: &[Example]) {
         change(&mut case);
         let lines = |plan: Plan| {
             String::from_iter(
-                plan.steps.into_iter().map(|step| step.text).chain(plan.left.into_values()).chain(plan.notes),
+                plan.steps.into_iter().map(|step| step.text).chain(plan.left_out.into_values()).chain(plan.notes),
             )
         };
         let text = first_plan(&case.goal, &case.facts).map_or_else(|why| why, |(_, plan)| lines(plan));
@@ -114,7 +114,7 @@ fn check(mut model: Model, examples: &[Example]) {
 
 #[test]
 #[rustfmt::skip]
-fn a_running_cluster() {
+fn plans_and_refusals_for_a_running_cluster() {
     let mut model = Model::new(3, 1);
     model.apply().unwrap();
     check(model, &[
@@ -173,7 +173,7 @@ fn a_running_cluster() {
 
 #[test]
 #[rustfmt::skip]
-fn empty_machines() {
+fn plans_and_refusals_for_empty_machines() {
     check(Model::new(3, 1), &[
         ("m0, m1, m2: install the files, and create", |c| c.machine("m3").share = Share::Unmounted),
         ("m1 has no working mount", |c| c.machine("m1").share = Share::Unmounted),
@@ -193,7 +193,7 @@ fn empty_machines() {
         ("m1 cannot resolve m1.", |c| c.forget("m1", "m1")),
         ("m3 cannot resolve m0.", |c| c.forget("m3", "m0")),
         ("m0, m1, m2: install", |c| c.forget("m0", "m3")),
-        ("m1 cannot keep its data in /home: x", |c| _ = c.machine("m1").survey.obstacles.insert("/home".into(), "x".into())),
+        ("m1 cannot keep its data in /home: x", |c| _ = c.machine("m1").preflight.unusable_dirs.insert("/home".into(), "x".into())),
         ("m1 belongs to another cluster: its ETCD_INITIAL_CLUSTER_TOKEN differs from that of this cluster folder. The creation", |c| {
             c.edit("INITIAL_CLUSTER_TOKEN", "x").edit("INITIAL_CLUSTER_STATE", "new");
         }),

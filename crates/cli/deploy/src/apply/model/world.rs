@@ -1,4 +1,4 @@
-//! Machines and a cluster in memory. They do whatever they are told, and assert that it was safe.
+//! Machines and a cluster in memory. They perform every action that a run requests, and assert that it was safe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub(super) struct Node {
     pub is_off: bool,
     pub lacks_ssh: bool,
     pub is_full: bool,
-    /// Its ports are taken, its name is unknown, or its directory is hidden.
+    /// Whether the machine cannot work: its ports are in use, its name does not resolve, or its directory is inaccessible.
     pub is_unfit: bool,
     /// The CAs that the process has had, whose connections may still be open.
     pub trusted: BTreeSet<String>,
@@ -51,17 +51,17 @@ pub(super) struct Model {
     pub cut: Hosts,
     pub operator: Operator,
     pub sessions: Hosts,
-    /// It happens at this number of `events`.
+    /// The fault to inject: the value of `events` at which it happens, its kind, and its host.
     pub fault: Option<(usize, Fault, String)>,
     pub events: usize,
     pub has_lost_lock: bool,
     pub failure: Option<Fault>,
-    /// A step of this run has failed.
+    /// Whether a step of this run has failed.
     pub has_failed: bool,
     pub performed: BTreeSet<(Action, String)>,
-    /// This run has revoked machines, which includes the installation of the lists.
+    /// Whether this run has revoked machines, a step that includes the installation of the lists.
     pub has_revoked: bool,
-    /// No run can know of a fault after its last observation.
+    /// False if a fault has happened since the last observation. A run cannot know of such a fault, so the quorum is then not asserted.
     is_observed: bool,
     now: u64,
 }
@@ -125,7 +125,7 @@ impl Model {
             .unwrap_or_default()
     }
 
-    /// What the servers do by themselves.
+    /// Simulates what the servers do by themselves: creating the cluster, joining it, and exiting after their removal.
     fn advance(&mut self) {
         for host in Vec::from_iter(
             self.nodes
@@ -135,7 +135,7 @@ impl Model {
         ) {
             let (served, listed) =
                 (self.served(), Hosts::from_iter(self.setting(&host, JOIN).split(',').map(str::to_owned)));
-            let founds = |one: &String| {
+            let is_initial_member = |one: &String| {
                 self.runs(one)
                     && self.nodes[one].machine.data == Data::None
                     && self.setting(one, STATE) == "new"
@@ -149,7 +149,7 @@ impl Model {
             {
                 self.node(&host).machine.data = Data::Member;
                 self.voters.insert(host);
-            } else if listed.iter().all(founds) {
+            } else if listed.iter().all(is_initial_member) {
                 assert!(self.voters.is_empty(), "a second cluster");
                 listed.iter().for_each(|one| self.node(one).machine.data = Data::Member);
                 self.voters = listed;
@@ -192,7 +192,7 @@ impl Model {
         if self.has_lost_lock { Err("a lock is lost".to_owned()) } else { Ok(()) }
     }
 
-    /// Asserts what holds for every change.
+    /// Runs `change`, and asserts the invariants that every change must keep. The second argument of `change` is false if the step is to fail halfway.
     fn guarded(&mut self, host: &str, change: impl FnOnce(&mut Model, bool)) -> Result<(), String> {
         self.event()?;
         let failure = self.failure.take();
@@ -217,7 +217,7 @@ impl Model {
         failure.map_or(Ok(()), |_| Err("a command has failed".to_owned()))
     }
 
-    /// The variables as a machine reports them: what the folder does not have is only a digest.
+    /// Changes the variables to what a machine reports: a value that the folder does not have appears only as a digest.
     fn seal(&self, variables: &mut Variables) {
         let configs = || self.operator.goal.configs.values();
         let stand_in = |text: &str| {
@@ -371,9 +371,9 @@ impl World for Model {
                 }
                 _ => {
                     let seen = facts.machine(host).unwrap();
-                    let is_founder = action == Action::Create && model.voters.is_empty();
+                    let is_initial_member = action == Action::Create && model.voters.is_empty();
                     assert!(
-                        !action.starts() || seen.data != Data::None || facts.quorum().is_some() || is_founder,
+                        !action.starts() || seen.data != Data::None || facts.quorum().is_some() || is_initial_member,
                         "{host} starts empty"
                     );
                     model.change(action, host, seen, finishes);

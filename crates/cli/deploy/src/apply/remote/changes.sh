@@ -1,5 +1,5 @@
 # shellcheck shell=sh disable=SC2154
-# What `cairn apply` changes on a machine. `site.rs` combines these into steps.
+# What `cairn apply` changes on a machine. `real_world.rs` combines these into steps.
 
 property() { systemctl show --value -p "$1" cairn; }
 

@@ -1,13 +1,13 @@
-//! Steps that take access away go on past a machine that fails. No other step follows a failure.
+//! Performs the steps that withdraw access, such as installing a revocation list. These steps continue on the other machines after one machine has failed. No other kind of step runs after a failure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{World, departure, verify};
+use super::{World, why_not_approved, verify};
 use crate::apply::facts::{Facts, Goal, listed};
 use crate::apply::plan::{Action, Plan, Step, client_list, plan};
 
-/// Takes such a step. After a failure, or if only the list for clients was possible, it takes all that remain, and fails.
+/// Performs a step that withdraws access. If a machine fails, or if only the revocation list for clients could be installed, this performs all remaining steps of that kind, and then fails.
 pub(super) fn withdraw(
     world: &mut dyn World,
     goal: &Goal,
@@ -18,36 +18,36 @@ pub(super) fn withdraw(
     timeout: Duration,
 ) -> Result<(), String> {
     let mut failures = Failures::default();
-    failures.take(world, step, before, timeout);
-    if failures.hosts.is_empty() && failures.doubt.is_none() && step.action != Action::ClientList {
+    failures.perform_step(world, step, before, timeout);
+    if failures.hosts.is_empty() && failures.verification_error.is_none() && step.action != Action::ClientList {
         return Ok(());
     }
-    Err(failures.go_on(world, goal, approved, taken.to_vec(), timeout))
+    Err(failures.finish_withdrawals(world, goal, approved, taken.to_vec(), timeout))
 }
 
-/// What has gone wrong in steps that take access away.
+/// What has gone wrong in the steps that withdraw access.
 #[derive(Default)]
 struct Failures {
-    /// These count as unreachable from then on.
+    /// The machines on which a step has failed, each with the error. They count as unreachable from then on.
     hosts: BTreeMap<String, String>,
-    /// A machine has got its files, and no longer responds. The same kind of files could stop the others.
-    doubt: Option<String>,
+    /// Set if a machine has got its files, and no longer responds. The same files could stop the other machines, so only the list for clients is still installed.
+    verification_error: Option<String>,
 }
 
 impl Failures {
-    fn take(&mut self, world: &mut dyn World, step: &Step, before: &Facts, timeout: Duration) {
+    fn perform_step(&mut self, world: &mut dyn World, step: &Step, before: &Facts, timeout: Duration) {
         let mut done = step.clone();
         done.hosts.retain(|host| {
             let result = world.perform(step.action, host, before);
             result.map_err(|why| self.hosts.insert(host.clone(), why)).is_ok()
         });
         if let Err(why) = verify(world, &done, before, timeout) {
-            self.doubt.get_or_insert(why);
+            self.verification_error.get_or_insert(why);
         }
     }
 
-    /// Takes the other approved steps of that kind, as far as the plan still allows. Returns the error of the run.
-    fn go_on(
+    /// Performs the remaining approved steps that withdraw access, as far as the plan still allows them. Returns the error message of the run.
+    fn finish_withdrawals(
         mut self,
         world: &mut dyn World,
         goal: &Goal,
@@ -62,30 +62,30 @@ impl Failures {
             };
             let exposed = exposed(goal, &facts);
             facts.machines.extend(self.hosts.iter().map(|(host, why)| (host.clone(), Err(why.clone()))));
-            let (next, left) = match plan(goal, &facts) {
-                Ok(plan) => (plan.steps.into_iter().next(), plan.left),
+            let (next, left_out) = match plan(goal, &facts) {
+                Ok(plan) => (plan.steps.into_iter().next(), plan.left_out),
                 Err(why) => (None, [(String::new(), why)].into()),
             };
             let mut steps =
-                next.into_iter().filter(|_| self.doubt.is_none()).chain(client_list(goal, &facts));
+                next.into_iter().filter(|_| self.verification_error.is_none()).chain(client_list(goal, &facts));
             let Some(step) =
-                steps.find(|step| step.action.withdraws() && departure(step, &taken, approved).is_none())
+                steps.find(|step| step.action.withdraws() && why_not_approved(step, &taken, approved).is_none())
             else {
-                let others = left.into_iter().filter(|(host, _)| !self.hosts.contains_key(host));
+                let others = left_out.into_iter().filter(|(host, _)| !self.hosts.contains_key(host));
                 break others.map(|(_, why)| why).chain(exposed).collect();
             };
             world.report(&format!("[{0}/{0}] {1}", taken.len() + 1, step.text));
-            self.take(world, &step, &facts, timeout);
+            self.perform_step(world, &step, &facts, timeout);
             taken.push(step);
         };
         let ending = ending.join("\n");
-        let failures = self.hosts.iter().map(|(host, why)| format!("{host}: {why}")).chain(self.doubt);
+        let failures = self.hosts.iter().map(|(host, why)| format!("{host}: {why}")).chain(self.verification_error);
         let lines = failures.filter(|line| !ending.contains(line)).chain([ending.clone()]);
         Vec::from_iter(lines).join("\n").trim_end().to_owned()
     }
 }
 
-/// Says where revoked certificates are still accepted.
+/// Returns sentences that name the machines that still accept revoked certificates, or may do so.
 fn exposed(goal: &Goal, facts: &Facts) -> Vec<String> {
     let in_use = goal.reached(facts).filter(|(.., machine)| machine.is_in_use());
     let for_peers =

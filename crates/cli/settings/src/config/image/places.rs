@@ -1,6 +1,6 @@
-//! Where a container has its data.
+//! Chooses where a container has its data.
 //!
-//! A relative data directory means another place in each image that Cairn's can replace. Members and restores choose by this table.
+//! A relative data directory means a different place in each image that Cairn's image can replace, since their working directories differ. Starts and restores choose among those places by this table.
 //!
 //! | Of these places | The choice |
 //! |---|---|
@@ -18,7 +18,7 @@ use super::MARKER;
 use crate::config::directories::{Directories, occupied};
 use crate::config::load::System;
 
-/// The working directories of the images.
+/// The working directory of Cairn's image. The next three constants are those of etcd's image, of older etcd images, and of Bitnami's image.
 pub(super) const CAIRN: &str = "/var/lib/cairn";
 const ETCD: &str = "/var/lib/etcd";
 const OLD_ETCD: &str = "/";
@@ -26,7 +26,7 @@ const BITNAMI: &str = "/opt/bitnami/etcd";
 /// Bitnami's script overwrites `ETCD_DATA_DIR` with this.
 pub(super) const BITNAMI_DATA: &str = "/bitnami/etcd/data";
 
-/// The mount table, unless there is no `/proc`.
+/// The text of the mount table; `None` if there is no `/proc`.
 pub(crate) struct Mounts(Option<String>);
 
 impl Mounts {
@@ -47,7 +47,7 @@ impl Mounts {
     }
 }
 
-/// With a volume or files in the working directory of etcd's image and nothing in Cairn's, all commands work in the former.
+/// Changes the working directory to that of etcd's image if that has files or a volume, and Cairn's is empty. All commands then resolve relative paths as they did in etcd's image.
 pub fn enter_working_dir() {
     let has_files = |dir: &str| std::fs::read_dir(dir).is_ok_and(|mut all| all.next().is_some());
     let is_volume = |dir: &str| Mounts::read(&|path| std::fs::read(path)).is_on_volume(dir.as_ref());
@@ -56,16 +56,17 @@ pub fn enter_working_dir() {
     }
 }
 
-/// Cairn's place for relative paths, which `docker run --workdir` can change.
+/// The directory against which Cairn's image resolves relative paths. `docker run --workdir` can change it.
 fn home() -> PathBuf {
     std::env::current_dir().ok().filter(|dir| dir != Path::new(ETCD)).unwrap_or_else(|| CAIRN.into())
 }
 
+/// Whether the process runs in Cairn's image, with the default working directory.
 pub(crate) fn has_default_home() -> bool {
     std::env::var_os(MARKER).is_some() && home() == Path::new(CAIRN)
 }
 
-/// Applies the table. `with_bitnami` is true if Bitnami's image would ignore the data directory of `dirs`.
+/// Chooses the place for `dirs` by the table in the module's header. `with_bitnami` is true if Bitnami's image would ignore the data directory of `dirs`.
 pub(crate) fn choose(
     dirs: &Directories,
     with_bitnami: bool,

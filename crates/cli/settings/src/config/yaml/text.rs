@@ -1,4 +1,4 @@
-//! The bytes of a file as text: UTF-8, or UTF-16 with a byte-order mark, as in etcd.
+//! Decodes a configuration file, which is UTF-8, or UTF-16 with a byte-order mark, as in etcd.
 
 use std::borrow::Cow;
 

@@ -1,15 +1,11 @@
 //! A YAML document as a tree with line numbers.
 //!
-//! The parser is a port of libyaml, as is that of etcd's reader. It rejects a few forms that etcd's accepts, such as
-//! `{a:, b:}`, and the error names the line. The tree is
-//! interpreted as there: only the first document counts, the later of two equal keys counts, and a merge key (`<<:
-//! *name`) inserts the keys of its mapping at its position.
+//! The parser is a port of libyaml, as is etcd's. It rejects a few forms that etcd's parser accepts, such as `{a:, b:}`, and the error names the line. The tree is interpreted as in etcd: only the first document counts, the later of two equal keys counts, and a merge key (`<<: *name`) inserts the keys of its mapping at its position.
 //!
 //! The parsers of YAML 1.2 (`granit-parser`, `saphyr-parser`, `yaml-rust2`) accept `{a:, b:}`. But they reject other forms that
 //! etcd reads, such as `name: "a"# comment`, or a list in brackets that is indented with tabs.
 //!
-//! No crate builds such a tree: those for serde lose the lines, and others follow YAML 1.2, where `yes` is a word and `010`
-//! is ten.
+//! The tree is built here because no library fits: those for serde lose the line numbers, and others follow YAML 1.2, where `yes` is a string and `010` is ten.
 
 use std::collections::HashMap;
 use std::io::Cursor;
@@ -22,7 +18,7 @@ const MAX_DEPTH: usize = 64;
 
 const TAG: &str = "tag:yaml.org,2002:";
 
-/// Stands for a `!` that the parser must not see. Unicode reserves this character for such a use.
+/// Replaces a `!` that would make the parser panic: see [`hide_tags_before_commas`]. Unicode reserves this character for internal use.
 const HIDDEN_TAG: &str = "\u{fdd0}";
 
 /// A value in the file.
@@ -54,7 +50,7 @@ pub(super) struct Entry {
     /// The line of the key.
     pub line: u64,
     pub value: Rc<Node>,
-    /// The line where the same key had another value.
+    /// The earlier line on which the same key had another value, if there is one.
     pub replaced: Option<u64>,
     is_merged: bool,
 }
@@ -101,7 +97,7 @@ impl<'a> Documents<'a> {
     /// Parses the next document; None at the end of the file.
     ///
     /// # Errors
-    /// The first line that is no YAML.
+    /// The first line that is not valid YAML, and the reason.
     pub(super) fn next(&mut self) -> Result<Option<Rc<Node>>, Fault> {
         loop {
             match self.event()?.1 {
@@ -118,7 +114,7 @@ impl<'a> Documents<'a> {
     fn event(&mut self) -> Result<(u64, EventData), Fault> {
         match self.parser.parse() {
             Ok(mut event) => {
-                // Only a block scalar includes the break of its last line.
+                // Remove the line break that `new` has added. Only a block scalar can have included it.
                 if let EventData::Scalar { value, .. } = &mut event.data
                     && self.added_break.is_some_and(|at| event.end_mark.index > at)
                     && value.ends_with('\n')

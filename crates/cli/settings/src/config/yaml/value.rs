@@ -22,7 +22,7 @@ pub(super) fn read(flag: &Flag, node: &Node) -> Result<Option<Value>, String> {
         Kind::Choices(_) => word(node).and_then(|word| flag.kind.parse(word).ok()),
         Kind::Bool => Some(Value::Bool(switch(node).ok_or_else(|| wrong(flag, node))?)),
         Kind::Unsigned | Kind::Unsigned32 | Kind::Signed | Kind::Millis | Kind::Seconds => {
-            let number = word(node).and_then(|word| counted(flag, word)).ok_or_else(|| wrong(flag, node))?;
+            let number = word(node).and_then(|word| number_for(flag, word)).ok_or_else(|| wrong(flag, node))?;
             Some(Value::Number(number))
         }
         Kind::Duration => {
@@ -46,12 +46,12 @@ pub(super) fn read(flag: &Flag, node: &Node) -> Result<Option<Value>, String> {
     Ok(value)
 }
 
-/// Spells a value as the command line accepts it, if it is one of these other forms.
+/// Rewrites a value in one of the additional forms, such as `7d` or `8GiB`, into the form that the command line accepts. A value that already has that form is returned unchanged.
 ///
 /// # Errors
-/// It is invalid in all forms.
+/// The value is invalid in all forms.
 pub fn spelled(flag: &Flag, text: &str) -> Result<String, String> {
-    // Not `Flag::parse`, whose sizes releases before 0.7.0 refuse.
+    // `Flag::parse` would let sizes such as `8GiB` pass unchanged, and releases before 0.7.0 refuse those.
     let Err(why) = flag.kind.parse(text) else { return Ok(text.to_owned()) };
     let word = text.trim();
     let (spelled, expected) = match flag.kind {
@@ -63,7 +63,7 @@ pub fn spelled(flag: &Flag, text: &str) -> Result<String, String> {
             } else {
                 "a whole number"
             };
-            (counted(flag, word).map(|number| number.to_string()), expected)
+            (number_for(flag, word).map(|number| number.to_string()), expected)
         }
         _ => return Err(why),
     };
@@ -110,7 +110,7 @@ fn integer(word: &str) -> Option<i128> {
 }
 
 /// A number for a flag, if it is in the flag's range. A flag for time also accepts a duration, and one for bytes a size.
-fn counted(flag: &Flag, word: &str) -> Option<i128> {
+fn number_for(flag: &Flag, word: &str) -> Option<i128> {
     let of_duration = || {
         let unit = match flag.kind {
             Kind::Millis => 1_000_000,
@@ -148,7 +148,7 @@ fn words(node: &Node) -> Option<Vec<String>> {
     }
 }
 
-/// The text for a flag. Where a flag takes a list with commas, a YAML list is accepted; where it takes pairs or JSON,
+/// The text for a flag. A flag for a comma-separated list also accepts a YAML list, and a flag for pairs or JSON also accepts
 /// a mapping.
 fn text(flag: &Flag, node: &Node) -> Option<String> {
     let is_pairs = matches!(flag.kind, Kind::Gates) || flag.name == "initial-cluster";

@@ -84,7 +84,7 @@ fn a_voter_is_removed_exactly_if_the_other_voters_can_do_without_it() {
 }
 
 #[test]
-fn a_cluster_that_began_empty_does_not_remove_a_voter_that_it_has_never_seen_serve() {
+fn a_voter_that_never_served_in_an_unrestored_cluster_is_kept() {
     let (mut cluster, view) = cluster("VV-L");
     assert!(matches!(decided(&cluster, &view, 3), Decision::Remove(3, _)), "a restored cluster");
     let view = View { began_empty: true, ..view };
@@ -161,7 +161,7 @@ fn a_copy_neither_removes_the_original_nor_raises_the_alarm() {
 }
 
 #[test]
-fn a_damaged_leader_or_an_obstacle_blocks_a_repair() {
+fn a_damaged_leader_or_a_reported_blocker_blocks_a_repair() {
     let (damaged, view) = cluster("DV-");
     assert!(waits(&decided(&damaged, &view, 3), "the leader is damaged"));
     let (healthy, view) = cluster("VV-");

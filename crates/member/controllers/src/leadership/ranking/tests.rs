@@ -81,18 +81,18 @@ impl Model {
         report
     }
 
-    fn survey(&mut self) -> Survey {
+    fn poll(&mut self) -> VoterPoll {
         let reports = self.up().into_iter().map(|id| (id, self.report(id))).collect();
         let voters = (0..self.places.len() as u64).collect();
-        Survey { leader: self.leader, voters, connected: self.up(), reports, is_idle: self.is_idle }
+        VoterPoll { leader: self.leader, voters, connected: self.up(), reports, is_idle: self.is_idle }
     }
 
     /// Returns the number of moves.
-    fn run(&mut self, surveys: u64) -> usize {
-        let moves = (0..surveys).filter_map(|_| {
-            let survey = self.survey();
-            let lasting = self.gains.add(&survey);
-            self.leader = survey.ranking().into_iter().find(|id| lasting.contains(id))?;
+    fn run(&mut self, polls: u64) -> usize {
+        let moves = (0..polls).filter_map(|_| {
+            let poll = self.poll();
+            let lasting = self.gains.add(&poll);
+            self.leader = poll.ranking().into_iter().find(|id| lasting.contains(id))?;
             self.gains = Gains { patience: self.gains.patience.after_move(), ..Gains::default() };
             Some(())
         });
@@ -101,7 +101,7 @@ impl Model {
 }
 
 #[test]
-fn equal_members_never_trade_places() {
+fn leadership_does_not_move_between_equal_members() {
     seeds::each(0..40, |seed| {
         let mut model = Model::new(seed, &vec![0; 2 + seed as usize % 4]);
         model.base = model.random.pick(&[50, 2 * MS, 40 * MS, 300 * MS]);
@@ -142,19 +142,19 @@ fn noise_does_not_hide_a_distant_leader() {
 }
 
 #[test]
-fn a_burden_that_follows_the_leader_does_not_keep_it_moving() {
+fn latency_caused_by_leading_causes_no_endless_transfers() {
     let mut model = Model::new(1, &[0, 0, 0]);
-    let burst = |model: &mut Model, surveys| {
+    let burst = |model: &mut Model, polls| {
         model.burden = 100 * MS;
-        let moves = model.run(surveys);
+        let moves = model.run(polls);
         model.burden = 0;
         moves + model.run(MINUTE)
     };
     let bursts = [4, 4, 5 * MINUTE, 5 * MINUTE, 5 * MINUTE, 200 * MINUTE];
-    assert_eq!(bursts.map(|surveys| burst(&mut model, surveys)), [0, 0, 1, 0, 0, 1]);
+    assert_eq!(bursts.map(|polls| burst(&mut model, polls)), [0, 0, 1, 0, 0, 1]);
     for (patience, moves) in [(model.gains.patience, 1), (Patience::UNLIMITED, 0)] {
         model.gains.patience = patience;
-        (0..DAY).for_each(|_| drop(model.gains.add(&Survey::default())));
+        (0..DAY).for_each(|_| drop(model.gains.add(&VoterPoll::default())));
         assert_eq!(burst(&mut model, MINUTE), moves, "after a calm day");
     }
 }
@@ -170,48 +170,48 @@ fn a_slow_disk_counts_only_while_the_leader_writes() {
 
 #[test]
 fn a_member_without_a_report_is_ranked_by_the_probes_of_the_others() {
-    let mut survey = Model::new(1, &[0, 80, 2]).survey();
-    survey.reports.remove(&2);
-    assert_eq!(survey.ranking(), [0, 2, 1]);
-    survey.connected.pop();
-    assert_eq!(survey.ranking()[0], 2, "it may be back before the next survey");
+    let mut poll = Model::new(1, &[0, 80, 2]).poll();
+    poll.reports.remove(&2);
+    assert_eq!(poll.ranking(), [0, 2, 1]);
+    poll.connected.pop();
+    assert_eq!(poll.ranking()[0], 2, "it may be back before the next survey");
 }
 
 /// Member 0 leads, and is far from the others. The qualities are those of the links 0–1, 0–2 and 1–2, each judged at one end.
-fn with_links(qualities: [Quality; 3]) -> Survey {
-    let mut survey = Model::new(1, &[30, 0, 2]).survey();
+fn with_links(qualities: [Quality; 3]) -> VoterPoll {
+    let mut poll = Model::new(1, &[30, 0, 2]).poll();
     for ((from, to), quality) in [(1, 0), (0, 2), (1, 2)].into_iter().zip(qualities) {
-        survey.reports.entry(from).or_default().links.insert(to, quality);
+        poll.reports.entry(from).or_default().links.insert(to, quality);
     }
-    survey
+    poll
 }
 
 #[test]
 fn reach_counts_before_speed_and_only_a_certain_gain_counts() {
-    use Quality::{Bad, Doubtful, Good, Unsteady};
+    use Quality::{Bad, Uncertain, Good, Unsteady};
     for (links, first, better, is_faster) in [
         ([Good, Good, Good], 1, &[][..], true),
         ([Good, Good, Bad], 0, &[], false),
-        ([Good, Good, Doubtful], 1, &[], false),
+        ([Good, Good, Uncertain], 1, &[], false),
         ([Bad, Good, Good], 2, &[2], false),
         ([Good, Unsteady, Good], 1, &[], true),
         // Member 2 fails or returns.
-        ([Good, Bad, Doubtful], 1, &[], true),
-        ([Bad, Bad, Doubtful], 1, &[1, 2], false),
+        ([Good, Bad, Uncertain], 1, &[], true),
+        ([Bad, Bad, Uncertain], 1, &[1, 2], false),
     ] {
-        let survey = with_links(links);
-        assert_eq!((survey.ranking()[0], &survey.better_connected()[..]), (first, better), "{links:?}");
-        assert_eq!(survey.has_large_gain(1), is_faster, "{links:?}");
+        let poll = with_links(links);
+        assert_eq!((poll.ranking()[0], &poll.better_connected()[..]), (first, better), "{links:?}");
+        assert_eq!(poll.has_large_gain(1), is_faster, "{links:?}");
     }
 }
 
 #[test]
 fn a_bad_link_that_follows_the_leader_does_not_keep_it_moving() {
-    let (survey, mut escapes) =
+    let (poll, mut escapes) =
         (with_links([Quality::Good, Quality::Bad, Quality::Good]), Escapes::default());
     let mut moves = |seconds: std::ops::Range<u64>| {
         let moves = |second: &u64| {
-            escapes.add(&survey, Duration::from_secs(*second)).pop().inspect(|_| escapes.back_off()).is_some()
+            escapes.add(&poll, Duration::from_secs(*second)).pop().inspect(|_| escapes.back_off()).is_some()
         };
         seconds.filter(moves).collect::<Vec<_>>()
     };
@@ -221,7 +221,7 @@ fn a_bad_link_that_follows_the_leader_does_not_keep_it_moving() {
 
 #[test]
 fn a_distant_member_takes_over_only_after_a_longer_fault() {
-    let survey = Survey { leader: 1, ..with_links([Quality::Good, Quality::Good, Quality::Bad]) };
+    let poll = VoterPoll { leader: 1, ..with_links([Quality::Good, Quality::Good, Quality::Bad]) };
     let mut escapes = Escapes::default();
-    assert_eq!((1..9).find(|_| escapes.add(&survey, Duration::ZERO) == [0]), Some(5));
+    assert_eq!((1..9).find(|_| escapes.add(&poll, Duration::ZERO) == [0]), Some(5));
 }

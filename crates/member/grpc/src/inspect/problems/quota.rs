@@ -1,4 +1,4 @@
-//! The step that makes room in the quota. It depends on what fills the quota, and changes as the operator proceeds.
+//! The problems of a full or nearly full quota, each with the operator's next step. The step depends on what fills the quota, and changes as the operator proceeds.
 
 use api::binary_size;
 use api::cairnpb::Problem;
@@ -11,10 +11,10 @@ use server::Member;
 
 use super::name;
 
-/// More than a row occupies in the database beside its record.
+/// An upper bound of the bytes that a row occupies in the database in addition to its record.
 const ROW_OVERHEAD: u64 = 64;
 
-/// The alarm `NOSPACE` of the member `who`. Members have the same data, so this one judges by its own.
+/// The problem for the `NOSPACE` alarm of the member named `who`. All members have the same data, so the advice follows from this member's database.
 pub(super) fn reached(member: &Member, who: &str) -> Problem {
     let problem =
         Kind::QuotaReached.advise(format!("Member {who} has reached its quota, and writes are refused."));
@@ -28,10 +28,10 @@ pub(super) fn reached(member: &Member, who: &str) -> Problem {
     }
 }
 
-/// How writes resume once there is room. Each member clears its own alarm, and any alarm stops all writes, so all alarms count.
+/// Explains how writes resume once there is room. Each member clears only its own alarm, and any alarm stops all writes, so all alarms are considered.
 fn resumption(member: &Member) -> String {
     let (cluster, alarms) = (member.cluster(), member.alarms());
-    // Any member clears the alarm of one that has left. A replica has no links by which to judge the members.
+    // Removed members are ignored, because any member clears their alarms. A replica ignores all members, because it has no connections that show their state.
     let is_peer =
         |id: &u64| *id != member.id() && cluster.members.contains_key(id) && !member.replication.is_replica();
     let peers: Vec<u64> =
@@ -68,7 +68,7 @@ fn make_room(member: &Member, problem: Problem, goal: u64) -> Problem {
     // While space is short, the real compaction follows the highest floor, whatever the other floors and --keep-history ask for.
     let follows_floor = compacted < revision && cluster.tenancy.highest_floor() >= revision;
     let sizes = store.sizes(&KeyRange::all());
-    // Removed rows leave the index at once, and the size in use with the next flush.
+    // Removed rows leave the index at once, but the size in use falls only with the next flush.
     let rows = sizes.version_bytes + sizes.versions * ROW_OVERHEAD;
     let awaits_flush = member.backend().buffered_bytes() > 0 && rows < member.backend().size_in_use() / 2;
     if follows_floor || member.compaction().is_due(compacted) || compacted == revision && awaits_flush {
@@ -76,9 +76,10 @@ fn make_room(member: &Member, problem: Problem, goal: u64) -> Problem {
             .instead("A compaction is freeing space. Check again in a moment.")
             .run("cairn status");
     }
-    // Old and current versions have about the same overhead.
+    // The share of current versions in the bytes estimates the size after a compaction, since old and current versions have about the same overhead.
     let used = percent(member.backend().size_in_use(), member.quota());
-    if compacted < revision && used.saturating_mul(sizes.bytes) < goal.saturating_mul(sizes.version_bytes) {
+    let compaction_suffices = used.saturating_mul(sizes.bytes) < goal.saturating_mul(sizes.version_bytes);
+    if compacted < revision && compaction_suffices {
         let (old, command) = (binary_size(sizes.old_bytes()), format!("cairn compact {revision}"));
         let effect = match cluster.tenancy.defers_compaction() {
             true => format!(

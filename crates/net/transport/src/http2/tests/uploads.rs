@@ -111,7 +111,7 @@ async fn requests_that_block_a_proxy_are_refused_only_beyond_the_free_memory() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_direct_client_may_send_more_than_the_free_memory_however_slow_its_link() {
+async fn a_slow_direct_client_may_send_more_than_the_free_memory() {
     for link in [Link::Direct(1), Link::Direct(200)] {
         assert_eq!(burst(&mut [client_of(&budget_with(70 * MIB)).await], 30, link).await, (30, 0));
     }
@@ -154,7 +154,7 @@ async fn the_first_long_request_settles_the_window_and_it_never_shrinks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn as_many_requests_of_a_distant_client_can_wait_as_of_a_near_one() {
+async fn distant_and_near_clients_can_queue_equally_many_requests() {
     for first in [Link::Direct(1), Link::Direct(10)] {
         // 3.3 MiB are free: enough for 30 windows of 64 KiB, but not of 256 KiB.
         let mut clients = [client_of(&budget_with(82 * MIB)).await];

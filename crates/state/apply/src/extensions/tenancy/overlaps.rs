@@ -1,13 +1,13 @@
-//! Tenants whose keys the user of another tenant can reach, because one prefix merely begins with the other.
+//! Detects accidental overlaps of tenants. The prefix `/cp1` also covers the keys of `/cp10`, so the user of the first tenant could access the keys of the second.
 //!
-//! New overlaps are refused before the log. Entries and stored tenants may have any.
+//! A request that would create an overlap is refused before it is proposed. Applying an entry does not check for overlaps, so stored tenants may have them.
 
 use api::cairnpb::ChangeTenantRequest;
 use tty::shell::word;
 
 use super::{Tenant, Tenants};
 
-/// What ends a prefix that others may nest in, the more usual one first.
+/// The bytes that separate the levels of a prefix. The first is the default.
 const SEPARATORS: [u8; 2] = [b'/', b':'];
 
 /// Whether a prefix ends with a slash or a colon, and so covers no other name that merely begins with it.
@@ -17,7 +17,7 @@ pub fn ends_with_separator(prefix: &[u8]) -> bool {
 
 /// A tenant with a user, and one inside its prefix by accident, as with `/cp1` and `/cp10`.
 ///
-/// Nesting is on purpose behind a slash, or behind the colon with which the outer prefix ends. Other separators occur in names.
+/// Nesting counts as intended, and is no overlap, if the outer prefix ends with a slash or a colon, or if the inner prefix continues it with a slash. Other punctuation does not count, since it also occurs within names.
 #[derive(Clone, Copy, Debug)]
 pub struct Overlap<'a> {
     /// The tenant with the shorter prefix.
@@ -27,12 +27,12 @@ pub struct Overlap<'a> {
 }
 
 impl Overlap<'_> {
-    /// The command that ends the overlap.
+    /// The command line with which the operator can remove the overlap.
     pub fn command(&self) -> String {
         format!("cairn tenant set {} {}", self.outer.name, self.flag())
     }
 
-    /// The outer prefix, with the separator that it uses itself, or else with that of the inner one.
+    /// The `--prefix` flag that removes the overlap: the outer prefix with a separator appended. That is the last separator in the outer prefix, or else the first in the rest of the inner prefix, or else a slash.
     fn flag(&self) -> String {
         let (name, rest) = self.inner.prefix.split_at(self.outer.prefix.len());
         let separator = name.iter().rev().chain(rest).find(|byte| SEPARATORS.contains(byte));
@@ -53,7 +53,7 @@ impl std::fmt::Display for Overlap<'_> {
 }
 
 impl Tenants {
-    /// The tenants that a member has reported, without their ceilings.
+    /// Converts the tenants in a member's API response, which has no [`Tenant::ceiling`].
     pub fn reported(tenants: &[api::cairnpb::Tenant]) -> Tenants {
         let stored = |tenant: &api::cairnpb::Tenant| Tenant {
             name: tenant.name.clone(),
@@ -80,15 +80,15 @@ impl Tenants {
             self.containing(&inner.prefix).map(move |at| Overlap { outer: &self[at], inner })
         });
         nested.filter(|Overlap { outer, inner }| {
-            let is_apart = inner.prefix.get(outer.prefix.len()).is_some_and(|next| *next != b'/');
-            is_apart && !ends_with_separator(&outer.prefix) && !outer.user.is_empty()
+            let is_accidental = inner.prefix.get(outer.prefix.len()).is_some_and(|next| *next != b'/');
+            is_accidental && !ends_with_separator(&outer.prefix) && !outer.user.is_empty()
         })
     }
 
     /// As [`Tenants::check`], for a request that is not in the log yet.
     ///
     /// # Errors
-    /// Also that the request would expose a tenant to a user that does not reach it yet.
+    /// Those of [`Tenants::check`], or the request would create a new overlap, which exposes a tenant's keys to another user.
     pub fn check_proposal(&self, request: &ChangeTenantRequest) -> Result<Option<Tenant>, String> {
         let Some(tenant) = self.check(request)? else { return Ok(None) };
         let exposure = |overlap: &Overlap<'_>| (overlap.outer.user.clone(), overlap.inner.name.clone());

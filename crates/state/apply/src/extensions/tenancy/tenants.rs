@@ -1,4 +1,4 @@
-//! The rules of tenants, found by key and by user.
+//! The set of tenants: their validation, and their lookup by key, by name and by user.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -7,7 +7,7 @@ use api::cairnpb::ChangeTenantRequest;
 use api::tenants::COMPACTION_COUNTER;
 use bytes::Bytes;
 
-/// The longest name. A tenant's compaction counter contains it, and must be accepted by a full database.
+/// The maximum length of a tenant's name. The name is part of the key in which the tenant's kube-apiserver counts its compactions, and that key must be short enough for [`crate::quota::is_counter_update`] to exempt it from the quota.
 const MAX_NAME: usize = crate::quota::MAX_COUNTER - COMPACTION_COUNTER.len() - 1;
 
 /// The longest prefix and user name, in bytes.
@@ -16,7 +16,7 @@ const MAX_TEXT: usize = 1_024;
 /// The smallest quota, in bytes. A smaller one is most likely a size without its unit.
 const MIN_QUOTA: i64 = 10_000;
 
-/// The same for a write rate, per second.
+/// The smallest write rate, in bytes per second. A smaller one is most likely a rate without its unit.
 const MIN_WRITE_RATE: i64 = 1_000;
 
 /// A prefix with a quota.
@@ -25,25 +25,25 @@ pub struct Tenant {
     /// The name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The beginning of its keys; never empty.
+    /// The prefix of the tenant's keys; never empty.
     #[prost(bytes = "bytes", tag = "2")]
     pub prefix: Bytes,
-    /// The bytes that the records of its existing keys may have.
+    /// The limit on the total size of the records of the tenant's existing keys, in bytes.
     #[prost(uint64, tag = "3")]
     pub quota: u64,
-    /// The user with a floor of its own; empty for none.
+    /// The tenant's user, which has its own compaction floor; empty for none.
     #[prost(string, tag = "4")]
     pub user: String,
-    /// Up to this size its keys may still grow a little, since Kubernetes updates an object in order to delete it.
+    /// The hard limit on the tenant's size, above `quota`. Up to it, existing keys may still grow a little, because Kubernetes updates an object in order to delete it.
     #[prost(uint64, tag = "5")]
     pub ceiling: u64,
-    /// The bytes that it may write per second; 0 for no limit.
+    /// The bytes that may be written to the tenant's keys per second; 0 for no limit.
     #[prost(uint64, tag = "6")]
     pub write_rate: u64,
 }
 
 impl Tenant {
-    /// Leaves a tenth above the quota, or above its present size if it is over the quota already.
+    /// Sets the ceiling a tenth above the quota, or a tenth above the tenant's current `size` if that exceeds the quota already.
     pub(super) fn with_ceiling(self, size: u64) -> Tenant {
         let base = self.quota.max(size);
         Tenant { ceiling: base.saturating_add(base / 10), ..self }
@@ -54,7 +54,7 @@ impl Tenant {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tenants {
     list: Vec<Tenant>,
-    /// For each, what the search of every put reads. It is kept apart and small, so that it stays in the processor's cache.
+    /// The prefix of each tenant in `list`, which every put searches. It is stored apart and compactly, so that it stays in the processor's cache.
     prefixes: Vec<Prefix>,
     prefix_bytes: Vec<u8>,
     by_user: BTreeMap<String, usize>,
@@ -62,9 +62,9 @@ pub struct Tenants {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Prefix {
-    /// Its place in [`Tenants::prefix_bytes`].
+    /// The position of the prefix in [`Tenants::prefix_bytes`].
     bytes: Range<u32>,
-    /// The position of the tenant with the longest prefix that contains it.
+    /// The position of the innermost tenant whose prefix contains this one.
     parent: Option<u32>,
 }
 
@@ -96,7 +96,7 @@ impl Tenants {
     pub fn containing(&self, key: &[u8]) -> impl Iterator<Item = usize> {
         let bytes =
             |Prefix { bytes, .. }: &Prefix| &self.prefix_bytes[bytes.start as usize..bytes.end as usize];
-        // Every prefix of the key is also a prefix of the last tenant that sorts before it.
+        // Any tenant that contains the key is either the last tenant that sorts at or before the key, or an ancestor of that tenant.
         let before = self.prefixes.partition_point(|prefix| bytes(prefix) <= key).checked_sub(1);
         std::iter::successors(before, |&at| Some(self.prefixes[at].parent? as usize))
             .skip_while(move |&at| !key.starts_with(bytes(&self.prefixes[at])))
@@ -116,7 +116,7 @@ impl Tenants {
         self.by_user.keys().map(String::as_str)
     }
 
-    /// The tenant after a request, without its ceiling; none if it is removed.
+    /// Validates a request, and returns the tenant as it will be afterwards, without its ceiling. Returns `None` if the request removes the tenant.
     ///
     /// # Errors
     /// What is wrong with the request, for the operator.

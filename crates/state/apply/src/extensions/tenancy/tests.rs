@@ -84,7 +84,7 @@ fn no_tenant_shortens_the_retention_of_automatic_compaction() {
 }
 
 #[test]
-fn a_bad_request_is_refused_with_its_reason_and_the_nearest_good_one_is_not() {
+fn tenant_requests_are_validated_at_their_boundaries() {
     let tenants = Tenants::new(vec![tenant("shop", b"/shop/", "ann")]);
     let check = |name: &str, prefix: Option<&'static str>, quota: Option<i64>, user: Option<&str>| {
         let (name, prefix, user) = (name.to_owned(), prefix.map(Bytes::from), user.map(str::to_owned));

@@ -90,7 +90,7 @@ impl World {
             simulated: self.env.queue.now,
             fault_counts: self.env.fault_counts.clone(),
             trace: self.env.trace,
-            answered: figures.answered as u64,
+            answered: figures.completed as u64,
             unknown: figures.unknown as u64,
             entries: self.env.checks.last(),
             responses: self.watchers.iter().map(|watcher| watcher.responses).sum(),

@@ -3,14 +3,14 @@
 use api::cairnpb::{Author, LogEntry};
 
 use crate::base::command::Call;
-use crate::base::sheet;
+use crate::base::human;
 
-/// The bytes of a user's name that a member remembers.
+/// A member remembers only this many bytes of a user's name.
 const NAME_BYTES: usize = 64;
 
-/// Selects the entries of one user or address, and counts those that it cannot judge.
+/// Selects the entries of one user or address, and counts the entries whose author is unknown.
 pub(super) struct AuthorFilter {
-    /// Empty if all entries are wanted.
+    /// The user or address to select. Empty if all entries are wanted.
     wanted: String,
     unknown: usize,
 }
@@ -36,10 +36,10 @@ impl AuthorFilter {
         *user == self.wanted || *address == self.wanted || is_cut_name
     }
 
-    /// Reports the entries since the last call that were left out although they may be the author's.
+    /// Warns of the entries with an unknown author that were left out since the last call, because they may be the wanted author's.
     pub(super) fn warn(&mut self) {
         if self.unknown > 0 {
-            let changes = sheet::count(std::mem::take(&mut self.unknown), "change", "changes");
+            let changes = human::count(std::mem::take(&mut self.unknown), "change", "changes");
             eprintln!("Not listed: {changes} with an unknown author. To see them, leave out --author.");
         }
     }

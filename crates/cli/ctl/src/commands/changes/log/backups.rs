@@ -1,8 +1,6 @@
 //! `log --backup-url`: lists the changes in the backups, without a cluster.
 //!
-//! A replay yields the oldest revision first, and the list begins with the newest. So the entries of a replay wait in a file without a
-//! name, and are printed when it has ended. Making an entry reads old values, so with a limit that is put off until a compaction or
-//! the end of the replay. By then, newer revisions have displaced most of them.
+//! A *replay* restores a full backup, and applies the increments after it; these files are its *route*. A replay yields the oldest revision first, but the list begins with the newest. So the entries of a replay are kept in an unnamed temporary file, and printed when the replay has finished. Completing an entry needs reads of old values. With a limit, that work is postponed until a compaction or the end of the replay, when newer revisions have displaced most entries.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -30,7 +28,7 @@ use crate::base::progress::Line;
 use crate::base::shell;
 use crate::connection::cluster::wanted_cluster;
 use crate::reading::backups::{Location, check_encrypted};
-use crate::reading::moment::{self, Moment, Typed};
+use crate::reading::point_in_time::{self, PointInTime, RevisionFlag};
 use crate::reading::scope::Scope;
 
 pub(super) async fn log(call: Call, scope: Scope, location: Location) -> Result<(), Failure> {
@@ -42,15 +40,15 @@ async fn list(mut call: Call, scope: Scope, location: Location) -> Result<(), Fa
         return Err(Failure::args("--author: backups have no addresses of clients; give the name of a user"));
     }
     let named = wanted_cluster(&call)?;
-    // Before the environment is merged into the flags.
+    // The flags are read before the environment is merged into them, so that printed commands repeat only what was typed.
     let connection = shell::connection_flags(&call.flags);
     settings::environment(&mut call.flags, false)?;
     let parse =
-        |flag| Typed::of(&call, flag).map(|typed| Ok::<_, Failure>((typed, typed.parse_at(moment::now())?)));
+        |flag| RevisionFlag::of(&call, flag).map(|revision_flag| Ok::<_, Failure>((revision_flag, revision_flag.parse_at(point_in_time::now())?)));
     let (since, until) = (parse("since").transpose()?, parse("until").transpose()?);
     let wanted = Wanted {
         timeline: location.timeline,
-        until: until.map_or(Until::Newest, |(_, moment)| moment.into()),
+        until: until.map_or(Until::Newest, |(_, point)| point.into()),
     };
     let choice =
         backup::Store { cluster: location.cluster.or(named), ..location.open()? }.choose(wanted).await?;
@@ -90,9 +88,9 @@ async fn list(mut call: Call, scope: Scope, location: Location) -> Result<(), Fa
 }
 
 /// Refuses a `--since` with a time after the end of the backups. An empty list would mean that nothing has changed since.
-fn check_since(history: &History, since: Option<(Typed<'_>, Moment)>) -> Result<(), Failure> {
+fn check_since(history: &History, since: Option<(RevisionFlag<'_>, PointInTime)>) -> Result<(), Failure> {
     let last = history.timeline.last();
-    let Some((typed, Moment::Time(time))) = since else { return Ok(()) };
+    let Some((revision_flag, PointInTime::Time(time))) = since else { return Ok(()) };
     if time.seconds <= last.time {
         return Ok(());
     }
@@ -101,26 +99,26 @@ fn check_since(history: &History, since: Option<(Typed<'_>, Moment)>) -> Result<
          changes, leave out --backup-url and --from-backup, or run `cairn backup now` first",
         described(last)
     );
-    Err(typed.unknown(time, &why))
+    Err(revision_flag.unknown(time, &why))
 }
 
 /// The revision that `--since` or `--until` names. A time whose revision is not known widens the listing to the next known one.
-async fn revision(history: &History, (typed, moment): (Typed<'_>, Moment)) -> Result<i64, Failure> {
-    let time = match moment {
-        Moment::Revision(revision) => return Ok(revision),
-        Moment::Time(_) if typed.is_now() => return Ok(history.timeline.last().revision),
-        Moment::Time(time) => time,
+async fn revision(history: &History, (revision_flag, point): (RevisionFlag<'_>, PointInTime)) -> Result<i64, Failure> {
+    let time = match point {
+        PointInTime::Revision(revision) => return Ok(revision),
+        PointInTime::Time(_) if revision_flag.is_now() => return Ok(history.timeline.last().revision),
+        PointInTime::Time(time) => time,
     };
     if let Ok(revision) = history.revision_at(time.seconds).await? {
-        typed.echo(time, &format!("revision {revision}"));
+        revision_flag.echo(time, &format!("revision {revision}"));
         return Ok(revision);
     }
     let listed = |is_later| history.listed().filter(move |state| (state.time >= time.seconds) == is_later);
-    let revision = match typed.flag {
+    let revision = match revision_flag.flag {
         "since" => listed(false).map(|state| state.revision).max().unwrap_or(1),
         _ => listed(true).map(|state| state.revision).min().unwrap_or(history.timeline.last().revision),
     };
-    typed.echo(
+    revision_flag.echo(
         time,
         &format!("the backups do not have the revision at that time, so revision {revision} is used"),
     );
@@ -130,9 +128,9 @@ async fn revision(history: &History, (typed, moment): (Typed<'_>, Moment)) -> Re
 struct Listing<'a> {
     call: &'a Call,
     history: History,
-    /// As the command line has it.
+    /// The selected keys as the command line gives them, before tenants and roots are resolved.
     scope: Scope,
-    /// What that means in the newest state, once a replay has reached it.
+    /// The request for `scope`, resolved in the newest state. It is `None` until a replay has reached that state.
     request: Option<LogRequest>,
     printer: Printer,
 }
@@ -142,7 +140,7 @@ impl Listing<'_> {
     async fn read_back(&mut self, after: i64, mut until: i64) -> Result<(), Failure> {
         let (has_since, first) = (self.call.flags.is_given("since"), self.history.first());
         let mut left = limit(self.call);
-        // Without a limit, one replay is quicker than several.
+        // `earlier` is the number of additional, older full backups that a replay spans. Without a limit, one replay over all of them is quicker than several.
         let mut earlier = if left == usize::MAX { usize::MAX } else { 0 };
         let mut missing = self.history.broken.clone();
         missing.iter().for_each(|why| eprintln!("Changes may be missing: {why}."));
@@ -151,7 +149,7 @@ impl Listing<'_> {
             if reached < until {
                 let gap = self.history.gap(reached, until);
                 eprintln!("Not listed: {gap}.");
-                // Retention leaves gaps between old backups, as compaction ends a history.
+                // A gap between old backups is a normal result of retention. It makes the list incomplete only with `--since`, or if damage has caused it.
                 let is_damage = self.history.damage(reached, until).is_some();
                 missing.extend((has_since || is_damage).then_some(gap));
                 until = reached;
@@ -192,7 +190,7 @@ impl Listing<'_> {
         }
     }
 
-    /// Replays a route, and prints at most `left` entries of these revisions. False if they must be read again.
+    /// Replays a route, and prints at most `left` entries of these revisions. Returns false if the revisions must be read again.
     async fn print(
         &mut self,
         route: &backup::Route,
@@ -231,7 +229,7 @@ impl Listing<'_> {
             scope.locate(call, &tenants(&state), &state.store).await?.inspect(|note| eprintln!("{note}"));
             self.printer.assume_roots(&scope, tenants(&state));
             self.request = Some(super::request(call, &scope));
-            // The tenant or the API server is newer than the full backup.
+            // The replay has filtered with another request, because the tenant or the API server is newer than the full backup.
             if self.request != search.request {
                 return Ok(false);
             }
@@ -265,13 +263,13 @@ fn tenants(state: &Shared) -> Vec<Tenant> {
 struct Search<'a> {
     call: &'a Call,
     scope: &'a Scope,
-    /// If it is not known yet, the state of the full backup suggests it.
+    /// The request that selects the entries. If it is not known yet, it is resolved in the state of the full backup.
     request: Option<LogRequest>,
     filter: Option<Filter>,
     author: AuthorFilter,
     revisions: RangeInclusive<i64>,
     limit: usize,
-    /// The entries that still lack their keys.
+    /// The entries whose keys have not been read yet.
     pending: VecDeque<LogEntry>,
     pages: Pages,
 }
@@ -279,7 +277,7 @@ struct Search<'a> {
 impl Observer for Search<'_> {
     fn begin(&mut self, state: &Shared) -> Result<(), Error> {
         let mut scope = self.scope.clone();
-        // A store never makes its reader wait.
+        // Reads of a local store never wait, so the future is ready at once.
         if self.request.is_none()
             && let Some(Ok(_)) = scope.locate(self.call, &tenants(state), &state.store).now_or_never()
         {
@@ -314,7 +312,7 @@ impl Observer for Search<'_> {
     }
 }
 
-/// A stack of pages, in a temporary file without a name.
+/// A stack of pages of entries, in an unnamed temporary file.
 #[derive(Default)]
 struct Pages {
     file: Option<File>,

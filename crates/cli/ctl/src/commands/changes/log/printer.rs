@@ -10,7 +10,7 @@ use timespec::Time;
 use crate::base::command::Call;
 use crate::base::failure::Failure;
 use crate::base::output::{self, Output, line};
-use crate::base::sheet;
+use crate::base::human;
 use crate::reading::roots::{self, Versions};
 use crate::reading::scope::Scope;
 
@@ -19,19 +19,19 @@ pub(super) struct Printer {
     flags: String,
     is_json: bool,
     with_keys: bool,
-    /// The heading above the last entry.
+    /// The date and zone in the heading that was printed last.
     day: String,
-    /// What may be the `--etcd-prefix` of an API server.
+    /// The prefixes that may be the `--etcd-prefix` of an API server.
     roots: Vec<Bytes>,
 }
 
 impl Printer {
     pub(super) fn new(call: &Call, output: &Output, flags: String) -> Result<Printer, Failure> {
-        let (is_json, with_keys) = (sheet::is_json(output, "log")?, call.flags.is_set("keys"));
+        let (is_json, with_keys) = (output.is_json("log")?, call.flags.is_set("keys"));
         Ok(Printer { flags, is_json, with_keys, day: String::new(), roots: vec![ROOT.into()] })
     }
 
-    /// Notes the roots that the command line and the tenants suggest.
+    /// Adds the roots that the command line and the tenants suggest.
     pub(super) fn assume_roots(&mut self, scope: &Scope, tenants: Vec<Tenant>) {
         let prefixes = tenants.into_iter().map(|tenant| tenant.prefix);
         self.roots
@@ -39,7 +39,7 @@ impl Printer {
         self.roots.push(scope.selection.root.clone().into());
     }
 
-    /// Notes the roots of the containers that these entries delete.
+    /// Adds the roots of the containers that these entries delete.
     pub(super) async fn find_roots(
         &mut self,
         versions: &impl Versions,
@@ -74,10 +74,10 @@ impl Printer {
         if self.with_keys && key_count(entry) > 1 {
             for one in &entry.keys {
                 let sign = ['-', '+', '~'][one.version.clamp(0, 2) as usize];
-                text += &format!("    {sign} {}\n", sheet::key(&one.key));
+                text += &format!("    {sign} {}\n", human::key(&one.key));
             }
             let more = key_count(entry) - entry.keys.len() as i64;
-            text.extend((more > 0).then(|| format!("    and {} more\n", sheet::number(more))));
+            text.extend((more > 0).then(|| format!("    and {} more\n", human::number(more))));
         }
         if undo.is_some() && entry.lease != 0 {
             text += "    These keys had a lease, and may be locks. The undo restores them only if you add \
@@ -87,24 +87,23 @@ impl Printer {
         output::text(&text)
     }
 
-    /// The command that undoes an entry. On a terminal it asks first.
+    /// The command that undoes an entry. If it is printed to a terminal, it lacks `--yes`, and so prompts first.
     fn undo(&self, entry: &LogEntry) -> Option<String> {
         let mut command = Command::of_entry(entry, |root| self.roots.iter().any(|known| known == root))?;
-        // Two cases need a decision: the plan for a container covers more than this entry shows, and keys that come back
-        // without their lease stay forever.
+        // In two cases the command never has `--yes`: the plan for a container covers more than this entry shows, and keys that come back without their lease never expire.
         let needs_decision = matches!(command.keys, Keys::Container(_)) || entry.lease != 0;
         command.is_confirmed = !needs_decision && !tty::stdout().is_terminal();
         Some(command.text(&self.flags))
     }
 }
 
-/// For example `ann from 10.0.0.7 deleted 30 keys under /shop/orders/`.
+/// Describes an entry, for example as `ann from 10.0.0.7 deleted 30 keys under /shop/orders/`.
 fn sentence(entry: &LogEntry) -> String {
     let counts = [("created", entry.created), ("changed", entry.changed), ("deleted", entry.deleted)];
     let done = counts.into_iter().filter(|(_, count)| *count > 0);
     let mut what: Vec<String> =
-        done.clone().map(|(verb, count)| format!("{verb} {}", sheet::number(count))).collect();
-    let prefix = sheet::key(&entry.prefix);
+        done.clone().map(|(verb, count)| format!("{verb} {}", human::number(count))).collect();
+    let prefix = human::key(&entry.prefix);
     let what = match (key_count(entry), done.clone().next()) {
         (1, Some((verb, _))) => format!("{verb} {prefix}"),
         _ => {
@@ -117,7 +116,7 @@ fn sentence(entry: &LogEntry) -> String {
         }
     };
     let Author { user, address, user_agent } = entry.author.clone().unwrap_or_default();
-    let who = match (sheet::name(&user).as_str(), sheet::name(&address).as_str()) {
+    let who = match (human::one_line(&user).as_str(), human::one_line(&address).as_str()) {
         ("", "") => String::new(),
         (one, "") | ("", one) => format!("{one} "),
         (user, address) => format!("{user} from {address} "),
@@ -127,7 +126,7 @@ fn sentence(entry: &LogEntry) -> String {
         lease if entry.lease_expired => format!("lease {lease:016x} expired and "),
         lease => format!("revoked lease {lease:016x} and "),
     };
-    let agent = user_agent.split(' ').next().filter(|agent| !agent.is_empty()).map(sheet::name);
+    let agent = user_agent.split(' ').next().filter(|agent| !agent.is_empty()).map(human::one_line);
     let notes: Vec<String> = entry.only_locks.then(|| "lock".to_owned()).into_iter().chain(agent).collect();
     let notes = if notes.is_empty() { String::new() } else { format!(" ({})", notes.join(", ")) };
     format!("{who}{cause}{what}{notes}")

@@ -1,6 +1,6 @@
 //! `undo --backup-url`: reads the wanted state from scheduled backups, and compares it with the running cluster.
 
-use ::backup::{Choice, Doubt, Error, RestorePoint, Store, Until, Wanted};
+use ::backup::{Choice, Caveat, Error, RestorePoint, Store, Until, Wanted};
 use api::KeyRange;
 use api::cairnpb::Difference;
 use api::etcdserverpb::RangeRequest;
@@ -8,19 +8,19 @@ use api::mvccpb::KeyValue;
 use api::undo::PlanSum;
 use kubernetes::Container;
 
-use super::beginning::{self, Deletion};
+use super::deletion_start::{self, Deletion};
 use super::container::{before_deletion, last_deletion, title};
 use super::history::History;
 use super::is_compacted;
-use super::past::{Past, Watched};
+use super::past::{PastVersions, CollectedKeys};
 use super::search::{self, Goal};
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
 use crate::connection::cluster::Cluster;
-use crate::connection::landmark::{self, Landmark};
+use crate::connection::fingerprint::{self, Fingerprint};
 use crate::connection::link::failure;
 use crate::reading::backups::Location;
-use crate::reading::moment::{self, Moment, Typed};
+use crate::reading::point_in_time::{self, PointInTime, RevisionFlag};
 use crate::reading::roots::Versions as _;
 use crate::reading::scope::Scope;
 
@@ -31,21 +31,21 @@ pub(super) enum Found {
     CreatedAgain {
         /// The revision that deleted the container.
         deleted: i64,
-        /// False if that revision is one of another cluster or timeline.
+        /// Whether `deleted` is a revision of the running cluster, and not of another cluster or timeline.
         is_own: bool,
     },
 }
 
 /// The selected keys as the backups have them.
 pub(super) struct Backup {
-    pub(super) past: Past,
+    pub(super) past: PastVersions,
     /// The revision whose state is wanted.
     pub(super) to: i64,
     /// The revision of `--seen`, if the cluster has compacted it and the backups have it.
     pub(super) seen: Option<i64>,
     /// The flags that lead a printed command to the same backups.
     pub(super) flags: Vec<String>,
-    /// Whether the cluster still adds to their timeline.
+    /// Whether the cluster still adds backups to this timeline (a branch of its backups' history).
     pub(super) is_latest: bool,
 }
 
@@ -57,25 +57,24 @@ impl<'a> History<'a> {
 }
 
 impl Backup {
-    /// Reads the keys at `--to`, or before the deletion of the selected container. A state that the cluster never had needs
-    /// `--timeline`.
+    /// Reads the keys at `--to`, or before the deletion of the selected container. A state that the cluster never had is refused unless `--timeline` is given.
     pub(super) async fn read(
         call: &Call,
         cluster: &Cluster,
         scope: &Scope,
         location: Location,
-        to: Option<Typed<'_>>,
+        to: Option<RevisionFlag<'_>>,
         given_seen: Option<i64>,
     ) -> Result<Found, Failure> {
-        let mut watched = Watched::of(scope);
-        let typed = match to {
-            Some(typed) => Some((typed, typed.parse(cluster).await?)),
+        let mut collected = CollectedKeys::of(scope);
+        let revision_flag = match to {
+            Some(revision_flag) => Some((revision_flag, revision_flag.parse(cluster).await?)),
             None => None,
         };
-        // A command with `--plan` keeps its revisions, since that checksum is of the changes between them.
-        let container = scope.container().filter(|_| typed.is_none() || !call.flags.is_given("plan"));
+        // A command with `--plan` keeps its `--to` and `--seen`, since its checksum covers the changes between these revisions.
+        let container = scope.container().filter(|_| revision_flag.is_none() || !call.flags.is_given("plan"));
         let is_active = match &container {
-            Some(container) if typed.is_none() => is_active(cluster, container).await?,
+            Some(container) if revision_flag.is_none() => is_active(cluster, container).await?,
             _ => false,
         };
         let seen = match given_seen {
@@ -84,7 +83,7 @@ impl Backup {
         };
         let wanted = Wanted {
             timeline: location.timeline,
-            until: typed.map_or(Until::Newest, |(_, moment)| moment.into()),
+            until: revision_flag.map_or(Until::Newest, |(_, point)| point.into()),
         };
         let (own, source) = (cluster.id, location.clone());
         let read = async move || {
@@ -92,21 +91,21 @@ impl Backup {
             let timeline = found.as_ref().map(|found| found.timeline).or(wanted.timeline);
             let mut backups = ::backup::History::open(&choice.archive, Wanted { timeline, ..wanted }).await?;
             let to = found.map(|found| found.moment.revision);
-            watched.anchors.extend(to.into_iter().chain(seen));
+            collected.anchors.extend(to.into_iter().chain(seen));
             let goal = match to {
                 Some(to) => Goal::State { to, to_the_end: seen.is_some() },
                 None if is_active => Goal::EarlierDeletion,
                 None => Goal::Deletion,
             };
-            let searched = search::search(&mut backups, watched, goal).await;
+            let searched = search::search(&mut backups, collected, goal).await;
             Ok((choice.archive.cluster, backups, to, searched))
         };
         let nothing_done = |why: String| Failure::new(ERROR, format!("nothing was done: {why}"));
         let (id, backups, to, searched) =
             ::backup::on_thread(read).await.map_err(|error| nothing_done(error.to_string()))?;
         let past = searched.map_err(|failure| nothing_done(failure.message.unwrap_or_default()))?;
-        if let Some(((typed, Moment::Time(time)), to)) = typed.zip(to) {
-            typed.echo(time, &format!("revision {to}"));
+        if let Some(((revision_flag, PointInTime::Time(time)), to)) = revision_flag.zip(to) {
+            revision_flag.echo(time, &format!("revision {to}"));
         }
         let history = History::Backups(&past);
         let to = match (container, to) {
@@ -116,7 +115,7 @@ impl Backup {
             }
             (Some(container), None)
                 if matches!(
-                    beginning::of_container(history, &container, past.last).await?,
+                    deletion_start::of_container(history, &container, past.last).await?,
                     Deletion::None | Deletion::Compacted
                 ) =>
             {
@@ -133,7 +132,7 @@ impl Backup {
             (Some(container), to) => before_deletion(history, &container, to, given_seen).await?,
             (None, to) => to.unwrap_or(past.last),
         };
-        // With another checksum, `--seen` is a revision of another history.
+        // If the checksum differs from `--plan`, `--seen` is a revision of another history, and the backups' revision of that number is not used.
         let seen =
             seen.filter(|seen| (to..=past.last).contains(seen) && has_given_sum(call, &past, *seen, to));
         let (timeline, is_named) = (backups.timeline.id, location.timeline.is_some());
@@ -163,7 +162,7 @@ impl Backup {
 
     /// The request for the whole range at a revision.
     fn keys(&self, revision: i64) -> RangeRequest {
-        let (key, range_end) = self.past.watched.scope.range();
+        let (key, range_end) = self.past.collected.scope.range();
         RangeRequest { key, range_end, revision, ..RangeRequest::default() }
     }
 
@@ -172,45 +171,44 @@ impl Backup {
         let (link, then, mut count, mut differs) = (cluster.link(), self.keys(self.to), 0, false);
         let range = KeyRange::from_request(&then.key, &then.range_end);
         let compare = |live: KeyValue| {
-            count += usize::from(self.past.watched.has(&live.key));
+            count += usize::from(self.past.collected.has(&live.key));
             differs |= self.contradicts(&live);
         };
-        match landmark::read_keys(&link, then, compare).await {
+        match fingerprint::read_keys(&link, then, compare).await {
             Ok(_) => {
                 Ok(differs
                     || count != self.past.pairs(self.to).filter(|pair| range.contains(&pair.key)).count())
             }
             Err(error) if error.is(api::Error::FutureRev) => Ok(true),
-            // The keys that have existed since then still tell.
+            // The wanted revision is compacted, but the current keys that already existed then can still contradict the backups.
             Err(error) if error.is(api::Error::Compacted) => {
                 let compare = |live: KeyValue| differs |= self.contradicts(&live);
-                landmark::read_keys(&link, self.keys(0), compare).await.map_err(failure)?;
+                fingerprint::read_keys(&link, self.keys(0), compare).await.map_err(failure)?;
                 Ok(differs)
             }
             Err(error) => Err(failure(error)),
         }
     }
 
-    /// Whether a version of a key from the wanted revision or a later one cannot follow from the wanted state.
+    /// Whether `live`, a key's version in the cluster at the wanted revision or later, is impossible if the cluster once had the backups' state.
     fn contradicts(&self, live: &KeyValue) -> bool {
         let is_origin = |stored: &KeyValue| {
             let is_same = (stored.mod_revision, &stored.value) == (live.mod_revision, &live.value);
             stored.create_revision == live.create_revision && (is_same || live.mod_revision > self.to)
         };
         live.create_revision <= self.to
-            && self.past.watched.has(&live.key)
+            && self.past.collected.has(&live.key)
             && !self.past.at(&live.key, self.to).is_some_and(is_origin)
     }
 
-    /// The differences from the selected keys of the cluster at revision `from` to those of the backups at `to`, in the order of
-    /// keys. The cluster's keys become its landmark.
+    /// Returns the differences from the cluster's selected keys at revision `from` to the backups' keys at `to`, in key order. The checksum of the cluster's keys is remembered as a fingerprint.
     pub(super) async fn differences(
         &self,
         cluster: &Cluster,
         from: i64,
         to: i64,
     ) -> Result<Vec<Difference>, Failure> {
-        let is_selected = |pair: &&KeyValue| self.past.watched.selects(&pair.key);
+        let is_selected = |pair: &&KeyValue| self.past.collected.selects(&pair.key);
         let (mut wanted, mut found) = (self.past.pairs(to).filter(is_selected).peekable(), Vec::new());
         let deleted = |pair: &KeyValue| Difference { before: None, after: Some(pair.clone()) };
         let compare = |live: KeyValue| {
@@ -220,9 +218,9 @@ impl Backup {
                 found.push(Difference { before: Some(live), after: after.cloned() });
             }
         };
-        match landmark::read_keys(&cluster.link(), self.keys(from), compare).await {
-            Ok(sum) => cluster.remember(Landmark::Keys(self.keys(from), sum)),
-            Err(error) => return Err(moment::out_of_range(cluster, error).await),
+        match fingerprint::read_keys(&cluster.link(), self.keys(from), compare).await {
+            Ok(sum) => cluster.remember(Fingerprint::Keys(self.keys(from), sum)),
+            Err(error) => return Err(point_in_time::out_of_range(cluster, error).await),
         }
         found.extend(wanted.map(deleted));
         Ok(found)
@@ -232,28 +230,27 @@ impl Backup {
 /// Whether a container exists in the cluster, and nothing shows that it is being deleted.
 async fn is_active(cluster: &Cluster, container: &Container) -> Result<bool, Failure> {
     let request = RangeRequest { key: container.key().into(), ..RangeRequest::default() };
-    let Some(pair) = cluster.ask(request).await.map_err(failure)?.kvs.pop() else { return Ok(false) };
-    let deletion = beginning::of_container(History::Cluster(cluster), container, cluster.revision).await;
-    Ok(!beginning::is_terminating(&pair.value) && matches!(deletion, Ok(Deletion::None) | Err(_)))
+    let Some(pair) = cluster.send(request).await.map_err(failure)?.kvs.pop() else { return Ok(false) };
+    let deletion = deletion_start::of_container(History::Cluster(cluster), container, cluster.revision).await;
+    Ok(!deletion_start::is_terminating(&pair.value) && matches!(deletion, Ok(Deletion::None) | Err(_)))
 }
 
 /// Whether the differences between two revisions of the backups match `--plan`, if that is given.
-fn has_given_sum(call: &Call, past: &Past, seen: i64, to: i64) -> bool {
+fn has_given_sum(call: &Call, past: &PastVersions, seen: i64, to: i64) -> bool {
     let mut sum = PlanSum::default();
-    past.differences(seen, to).for_each(|difference| landmark::add_difference(&mut sum, &difference));
+    past.differences(seen, to).for_each(|difference| fingerprint::add_difference(&mut sum, &difference));
     !call.flags.is_given("plan")
         || u32::from_str_radix(call.flags.text("plan"), 16).is_ok_and(|given| sum.matches(given))
 }
 
-/// The backups of the running cluster `own`, and the wanted state unless that is the newest. What the operator may not expect is
-/// printed.
+/// Chooses the backups for the running cluster with the ID `own`, and finds the wanted restore point unless the newest state is wanted. Prints a warning for each choice that the operator may not expect.
 async fn choose(
     location: &Location,
     own: u64,
     wanted: Wanted,
 ) -> Result<(Choice, Option<RestorePoint>), Error> {
     let (store, mut id) = (location.open()?, location.cluster.unwrap_or(own));
-    // The backups of another cluster are only used if it is named, or if this one has replaced it.
+    // The backups of another cluster are used only if `--backup-cluster` names it, or if the running cluster has replaced it.
     if location.cluster.is_none() {
         match store.id_with(own, wanted).await {
             Ok(found) => id = found,
@@ -281,15 +278,15 @@ async fn choose(
         return Ok((choice, None));
     }
     let found = ::backup::find(&choice.archive, wanted).await?;
-    for doubt in choice.doubts(&found) {
-        match doubt {
-            Doubt::Earlier(_, timeline) | Doubt::Retired(_, timeline) => eprintln!(
+    for caveat in choice.caveats(&found) {
+        match caveat {
+            Caveat::Earlier(_, timeline) | Caveat::Retired(_, timeline) => eprintln!(
                 "The keys are read from timeline {timeline}, an earlier history of this cluster, not from its \
                  current history."
             ),
-            // The search may begin with another full backup, and all states with one revision have the same keys.
-            Doubt::Unencrypted(_) | Doubt::Hidden(..) => {}
-            doubt => eprintln!("{doubt}"),
+            // These warnings do not apply to an undo: its search may begin with another full backup, and all states with the same revision have the same keys.
+            Caveat::Unencrypted(_) | Caveat::Hidden(..) => {}
+            caveat => eprintln!("{caveat}"),
         }
     }
     Ok((choice, Some(found)))

@@ -1,25 +1,24 @@
-//! The revisions at which a namespace or a definition was deleted, and what to tell the user if they are unclear.
+//! Finds the revision at which a namespace or a definition was deleted, and explains to the user what to do if that is unclear.
 
 use api::cairnpb::Version;
 use change_log::undo::Extent;
 use kubernetes::Container;
 use timespec::Time;
 
-use super::beginning::{self, Deletion};
+use super::deletion_start::{self, Deletion};
 use super::history::History;
 use crate::base::failure::{ERROR, Failure};
-use crate::base::sheet;
-use crate::reading::moment::KEEP_HISTORY;
+use crate::base::human;
+use crate::reading::point_in_time::KEEP_HISTORY;
 use crate::reading::roots::Versions as _;
 
-/// Such as `namespace shop`.
+/// Names a container in a message, such as `namespace shop`.
 pub(super) fn title(container: &Container) -> String {
     let noun = if container.is_namespace { "namespace" } else { "definition" };
-    format!("{noun} {}", sheet::name(&container.name))
+    format!("{noun} {}", human::one_line(&container.name))
 }
 
-/// `to`, or the revision before the deletion if the container was being deleted then. Without `to`, it must be deleted or
-/// terminating now.
+/// Returns the revision to restore: `to`, or the revision before the deletion began if the container was being deleted at `to`. Without `to`, the container must be deleted or terminating now.
 pub(super) async fn before_deletion(
     history: History<'_>,
     container: &Container,
@@ -29,7 +28,7 @@ pub(super) async fn before_deletion(
     let name = title(container);
     let at = to.unwrap_or(history.revision());
     let exists = history.newest(&container.key(), at + 1).await?.is_some_and(|one| !one.deleted);
-    let why = match (beginning::of_container(history, container, at).await?, to) {
+    let why = match (deletion_start::of_container(history, container, at).await?, to) {
         (Deletion::Began(_) | Deletion::Unclear(_), Some(to)) if !exists => {
             eprintln!(
                 "The {name} was already deleted at revision {to}. To undo that deletion, leave out --to."
@@ -46,7 +45,7 @@ pub(super) async fn before_deletion(
             "the start of a deletion of {name} was not found in the history under {}. For an API server \
              with another --etcd-prefix, give that prefix as the argument, or use --tenant. For a deletion \
              that is already compacted, add --backup-url. {KEEP_HISTORY}",
-            sheet::key(&container.root)
+            human::key(&container.root)
         ),
     };
     Err(Failure::new(ERROR, format!("nothing was done: {why}")))
@@ -55,10 +54,10 @@ pub(super) async fn before_deletion(
 /// The revision that last deleted a container which is active now. Fails if there is none, or if a later deletion was stopped.
 pub(super) async fn last_deletion(history: History<'_>, container: &Container) -> Result<i64, Failure> {
     let name = title(container);
-    let why = match beginning::last_trace(history, container).await? {
+    let why = match deletion_start::last_trace(history, container).await? {
         Some(last) if last.deleted => return Ok(last.revision),
         // Kubernetes may have gone on deleting after an undo made the container active, so that deletion has no known end.
-        Some(last) => match beginning::of_container(history, container, last.revision).await? {
+        Some(last) => match deletion_start::of_container(history, container, last.revision).await? {
             Deletion::Began(mark) => format!(
                 "{name} is not deleted now, and its last deletion was stopped. To put back the objects that \
                  were deleted since that began, add {}",
@@ -78,7 +77,7 @@ fn not_deleted(name: &str) -> String {
     )
 }
 
-/// Lists the writes that can have begun a deletion, and returns the request to choose one.
+/// Prints the writes that can have begun a deletion, and returns the message that asks the user to choose one.
 fn choice(name: &str, marks: &[Version], seen: Option<i64>) -> String {
     for mark in marks {
         let time = (mark.time > 0).then(|| Time::local(mark.time));

@@ -1,11 +1,8 @@
-//! Finds the keys that were absent at the revision that was seen, and have been created and deleted again since.
+//! Writes the steps of an undo without reviving keys that were absent at revision `seen`, and that other clients have created and deleted again since.
 //!
-//! Such a deletion must stay. But neither a diff nor the comparison of a transaction tells an absent key from one that is absent
-//! again, so only the key's history shows it.
+//! Such a later deletion must stay in effect. But neither a diff nor a transaction's comparison distinguishes a key that stayed absent from one that is absent again, so only the key's history shows it.
 //!
-//! Whenever other clients write, the histories of a request's
-//! keys are read before it is sent. If a write came between that and the request, they are read again, and a key that was put back
-//! over a deletion is deleted again. No history is read as long as the log shows no deletion between the first and the last key.
+//! Whenever other clients write, the histories of a request's keys are read before the request is sent. If another write came between that read and the request, the histories are read again, and a key that was put back over a deletion is deleted again. No history is read as long as the Log RPC shows no deletion between the first and the last key.
 
 use std::collections::BTreeSet;
 
@@ -21,19 +18,19 @@ use crate::writing::plan::{Action, Rules, Step};
 use crate::writing::revisions::Revisions;
 use crate::writing::write::{Batches, Progress, RequestSize, Written, request, write_batch};
 
-/// The keys whose history is requested at once.
+/// The number of keys whose history is requested concurrently.
 const CONCURRENT: usize = 64;
 
 /// The current revision, by a linearizable read.
 pub(super) async fn revision(cluster: &Cluster) -> Result<i64, Failure> {
     let read = RangeRequest { key: Bytes::from_static(b"\0"), count_only: true, ..RangeRequest::default() };
-    Ok(cluster.ask(read).await.map_err(failure)?.header.unwrap_or_default().revision)
+    Ok(cluster.send(read).await.map_err(failure)?.header.unwrap_or_default().revision)
 }
 
-/// The search for one undo.
+/// Finds later deletions for one undo.
 pub(super) struct Deletions<'a> {
     pub(super) cluster: &'a Cluster,
-    /// The revision that was seen.
+    /// The revision at which the plan was made.
     pub(super) seen: i64,
     /// The keys of `--overwrite`, which are put back in any case.
     pub(super) named: BTreeSet<Bytes>,
@@ -59,18 +56,17 @@ impl Deletions<'_> {
         Ok(batches.progress)
     }
 
-    /// Marks the steps whose key was deleted after the revision that was seen, and was still absent at revision `at`. Returns
-    /// their keys.
+    /// Cancels the steps that would put back a key that was deleted after revision `seen`, and was still absent at revision `at`. Returns their keys.
     pub(super) async fn mark(&self, steps: &mut [Step], at: i64) -> Result<Vec<Bytes>, Failure> {
         let is_absent = |step: &&mut Step| step.action == Action::PutBack && !self.named.contains(&step.key);
         let checks = steps.iter_mut().filter(is_absent).map(|step| async move {
             let request =
                 HistoryRequest { key: step.key.clone(), limit: 1, before: at + 1, with_values: false };
-            let versions = self.cluster.ask(request).await.map_err(failure)?.versions;
+            let versions = self.cluster.send(request).await.map_err(failure)?.versions;
             let is_deleted =
                 versions.first().is_some_and(|newest| newest.deleted && newest.revision > self.seen);
             if is_deleted {
-                step.overtaken_by(None);
+                step.mark_written_later(None);
             }
             Ok(is_deleted.then(|| step.key.clone()))
         });
@@ -83,9 +79,9 @@ struct Writer<'a> {
     deletions: &'a Deletions<'a>,
     /// Up to this revision, the deletions of all remaining keys are known.
     checked: i64,
-    /// The range of the keys to put back, until another client may have deleted a key in it.
+    /// The range of the keys to put back. It becomes `None` once another client may have deleted a key in it.
     untouched: Option<(Bytes, Bytes)>,
-    /// The revision of the last write, if no request has followed it. A read would not be more recent when it arrives.
+    /// The revision of this writer's last write, if no request has followed it. It saves a read of the current revision, which would be no more recent by the time it arrives.
     latest: Option<i64>,
     written: &'a mut Revisions,
 }
@@ -130,7 +126,7 @@ impl Writer<'_> {
                 oldest_first: true,
                 filter,
             };
-            let log = self.deletions.cluster.ask(request).await;
+            let log = self.deletions.cluster.send(request).await;
             if log.is_ok_and(|log| {
                 log.entries.is_empty() && log.next_revision == 0 && log.compact_revision < from_revision
             }) {
@@ -144,7 +140,7 @@ impl Writer<'_> {
     async fn delete_again(&mut self, keys: Vec<Bytes>, revision: i64) -> Result<(), Failure> {
         for key in keys {
             let step = Step::new(key, Action::Delete, None, revision);
-            let response = self.deletions.cluster.ask(request(&step)).await.map_err(failure)?;
+            let response = self.deletions.cluster.send(request(&step)).await.map_err(failure)?;
             if let Some(header) = response.header.filter(|_| response.succeeded) {
                 self.written.add(header.revision..=header.revision);
             }

@@ -1,22 +1,22 @@
-//! The questions that `undo` has about the past, and their two sources.
+//! The queries that `undo` makes about past versions of keys. Their source is either the cluster, or the versions that were collected from its backups.
 
 use api::cairnpb::{DiffRequest, HistoryRequest, HistoryResponse, LogRequest, Version};
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
 use kubernetes::Container;
 
-use super::past::Past;
+use super::past::PastVersions;
 use crate::base::failure::Failure;
 use crate::connection::cluster::Cluster;
 use crate::connection::differences;
 use crate::connection::link::failure;
-use crate::reading::moment;
+use crate::reading::point_in_time;
 use crate::reading::roots::Versions;
 
 #[derive(Clone, Copy)]
 pub(super) enum History<'a> {
     Cluster(&'a Cluster),
-    Backups(&'a Past),
+    Backups(&'a PastVersions),
 }
 
 impl History<'_> {
@@ -30,7 +30,7 @@ impl History<'_> {
 
     pub(super) async fn versions(self, request: HistoryRequest) -> Result<HistoryResponse, Failure> {
         match self {
-            History::Cluster(cluster) => cluster.ask(request).await.map_err(failure),
+            History::Cluster(cluster) => cluster.send(request).await.map_err(failure),
             History::Backups(past) => Ok(past.versions(&request)),
         }
     }
@@ -47,7 +47,7 @@ impl History<'_> {
             History::Cluster(cluster) => {
                 let (key, range_end) = differences::range(&container.prefix().into(), false);
                 let request = DiffRequest { key, range_end, from_revision, to_revision, keys_only: true };
-                moment::differences(cluster, request, |part| {
+                point_in_time::differences(cluster, request, |part| {
                     let deleted =
                         part.into_iter().filter(|one| one.after.is_none()).filter_map(|one| one.before);
                     objects.extend(deleted.filter(|pair| container.holds(&pair.key)));
@@ -70,7 +70,7 @@ impl History<'_> {
             History::Cluster(cluster) => {
                 let request =
                     LogRequest { from_revision: revision, to_revision: revision, ..LogRequest::default() };
-                Ok(cluster.ask(request).await.map_err(failure)?.entries.iter().any(|entry| entry.deleted > 1))
+                Ok(cluster.send(request).await.map_err(failure)?.entries.iter().any(|entry| entry.deleted > 1))
             }
             History::Backups(past) => Ok(past.bulk.contains(&revision)),
         }

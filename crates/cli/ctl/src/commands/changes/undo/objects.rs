@@ -1,7 +1,6 @@
-//! Which version of a Kubernetes object `undo` writes, and when.
+//! Decides which version of a Kubernetes object `undo` writes, and in which order.
 //!
-//! A deletion takes several revisions. The first sets `deletionTimestamp`, and a version that has it is deleted again as soon as it
-//! is back. Controllers also act on each key at once, so the order of the writes matters.
+//! A deletion spans several revisions. The first one sets `deletionTimestamp`, and Kubernetes deletes a version with that mark again as soon as it is restored. Kubernetes' controllers also act on each key at once, so the order of the writes matters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,17 +9,17 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use kubernetes::{Container, Metadata, is_encrypted};
 
-use super::beginning::{self, Deletion, is_terminating};
+use super::deletion_start::{self, Deletion, is_terminating};
 use super::history::History;
 use crate::base::failure::Failure;
 use crate::reading::roots::Versions as _;
 use crate::reading::scope::Scope;
 use crate::writing::plan::{Action, Rules, Step};
 
-/// The keys whose history is requested at once.
+/// The number of keys whose history is requested concurrently.
 const CONCURRENT: usize = 16;
 
-/// The longest chain of owners that is followed. Owners can form a circle.
+/// The longest chain of owners that is followed. The limit is needed because owners can form a cycle.
 const MAX_DEPTH: usize = 16;
 
 /// Whether a wanted key was deleted, even if it exists again, or may be marked for deletion. `before` is its later version.
@@ -32,8 +31,7 @@ pub(super) fn may_be_deleted(Difference { before, after }: &Difference) -> bool 
     is_terminating(&later.value) || is_encrypted(&later.value)
 }
 
-/// Gives up the steps for encrypted objects that have changed outside of a terminating container. Encryption makes a mark look
-/// like any other update, so only the deletion of a container is a reason to assume one.
+/// Cancels the steps for encrypted objects that have changed outside of a terminating container. Encryption makes a mark look like any other update, so only the deletion of its container is a reason to assume that an object is marked.
 ///
 /// `marked` has the containers with a readable mark, and `suspected` the encrypted ones that may have one. `unreadable` has the
 /// keys whose later version is encrypted.
@@ -43,7 +41,7 @@ pub(super) fn keep_encrypted_updates(
     marked: &BTreeSet<Container>,
     suspected: &[Container],
 ) {
-    // A Namespace that is being deleted loses its default ServiceAccount for good.
+    // A suspected Namespace counts as terminating only if its default ServiceAccount is gone, because a deletion removes that.
     let is_lost = |key: Vec<u8>| steps.iter().any(|step| step.action == Action::PutBack && step.key == key);
     let swept = suspected.iter().filter(|one| one.default_account().is_none_or(is_lost));
     let terminating = Vec::from_iter(marked.iter().chain(swept));
@@ -56,8 +54,7 @@ pub(super) fn keep_encrypted_updates(
     }
 }
 
-/// Makes the steps that would bring back a terminating object write the version from before its deletion began. Without that
-/// version they write nothing, unless `--overwrite` names the key.
+/// Changes each step that would restore a terminating object, so that it writes the version from before the deletion began. If that version is compacted, the step writes nothing, unless `--overwrite` names the key.
 pub(super) async fn skip_terminating_versions(
     history: History<'_>,
     steps: &mut [Step],
@@ -71,7 +68,7 @@ pub(super) async fn skip_terminating_versions(
     let lookups = steps.iter_mut().filter(revives_terminating).map(|step| async move {
         let Some(wanted) = step.wanted.as_mut() else { return Ok(()) };
         let mut unmarked = None;
-        if let Deletion::Began(mark) = beginning::of_object(history, &step.key, wanted.mod_revision).await? {
+        if let Deletion::Began(mark) = deletion_start::of_object(history, &step.key, wanted.mod_revision).await? {
             unmarked = history.newest(&step.key, mark).await?;
         }
         match unmarked {
@@ -134,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn owners_are_written_before_their_dependents_and_a_missing_namespace_last() {
+    fn owners_precede_dependents_and_a_deleted_namespace_is_last() {
         let step = |(name, owner): (&str, &str)| {
             let metadata = format!(r#"{{"uid":"{name}","ownerReferences":[{{"uid":"{owner}"}}]}}"#);
             let value = format!(r#"{{"apiVersion":"v1","kind":"A","metadata":{metadata}}}"#);

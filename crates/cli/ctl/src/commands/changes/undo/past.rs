@@ -1,9 +1,6 @@
-//! The history of some keys, as a replay of the backups collects it. No compaction in the backups shortens it.
+//! The versions of the selected keys, collected while the backups are replayed. Compactions in the backups do not remove any of them.
 //!
-//! A day has far more versions than an undo needs. It compares the states of a few revisions, called *anchors* here: `--to`, `--seen`,
-//! and the revision before each write to the selected container, since one of those begins its deletion. So a version is dropped once
-//! it is replaced, unless it was current at an anchor. Deletions stay, and so does the fact that an update followed an anchor. Only
-//! the few *whole* keys keep all versions.
+//! A day of backups has far more versions than an undo needs. An undo compares the states of a few revisions, called *anchors* in this file: `--to`, `--seen`, and the revision before each write to the selected container, since one of those writes begins its deletion. So a version is dropped once it is replaced, unless it was current at an anchor. Deletions are kept, and so is the fact that an update followed an anchor. Only a few keys, called *whole*, keep all their versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,20 +15,20 @@ use mvcc::{RangeQuery, Record, Store};
 
 use crate::reading::scope::Scope;
 
-/// What is collected.
+/// Which keys and revisions are collected.
 #[derive(Clone)]
-pub(super) struct Watched {
+pub(super) struct CollectedKeys {
     pub(super) scope: Scope,
     range: KeyRange,
     pub(super) container: Option<Container>,
     /// The keys that keep all versions.
     pub(super) whole: BTreeSet<Bytes>,
-    /// Those of `--to` and `--seen`.
+    /// The revisions of `--to` and `--seen`.
     pub(super) anchors: Vec<i64>,
 }
 
-impl Watched {
-    pub(super) fn of(scope: &Scope) -> Watched {
+impl CollectedKeys {
+    pub(super) fn of(scope: &Scope) -> CollectedKeys {
         let ((key, range_end), container) = (scope.range(), scope.container());
         let mut whole = BTreeSet::from_iter(scope.is_exact.then(|| key.clone()));
         if let Some(container) = &container {
@@ -39,7 +36,7 @@ impl Watched {
                 .map(Container::default_account);
             whole.extend(accounts.into_iter().flatten().chain([container.key()]).map(Bytes::from));
         }
-        Watched {
+        CollectedKeys {
             scope: scope.clone(),
             range: KeyRange::from_request(&key, &range_end),
             container,
@@ -53,8 +50,7 @@ impl Watched {
         self.range.contains(key) && self.scope.contains(key)
     }
 
-    /// Whether a key is collected. All objects of a container show when its deletion began, and the other Namespaces show whether
-    /// the cluster had this history. A container that is selected by its key must not come back without its objects.
+    /// Whether the versions of a key are collected. With `--namespace` or `--crd`, that includes all objects of the container, which show when its deletion began, and all Namespaces, which show whether the cluster had this history. Otherwise it includes the objects of each container whose own key is selected, because the container must not come back without them.
     pub(super) fn has(&self, key: &[u8]) -> bool {
         let Some(container) = &self.container else {
             let is_in_selected = |path| Container::around(&path).iter().any(|one| self.selects(&one.key()));
@@ -67,10 +63,10 @@ impl Watched {
     }
 }
 
-/// A version. That of a deletion has the number 0.
+/// One version of a key. For a deletion, `pair.version` is 0.
 struct Stored {
     pair: KeyValue,
-    /// 0 if it is older than the full backup.
+    /// When the version was written, in seconds since 1970; 0 if it is older than the full backup.
     time: i64,
 }
 
@@ -80,27 +76,27 @@ impl Stored {
     }
 }
 
-pub(super) struct Past {
-    pub(super) watched: Watched,
+pub(super) struct PastVersions {
+    pub(super) collected: CollectedKeys,
     /// The versions of each key, the oldest first.
     keys: BTreeMap<Bytes, Vec<Stored>>,
-    /// The revisions that deleted one of these keys together with any other.
+    /// The revisions that deleted a collected key together with any other key.
     pub(super) bulk: BTreeSet<i64>,
-    /// The state of the full backup.
+    /// The revision and time of the full backup at which the replay began.
     pub(super) first: Moment,
     /// The newest revision.
     pub(super) last: i64,
-    /// The newest anchor before that revision.
+    /// The newest anchor before `last`.
     anchor: i64,
 }
 
-impl Observer for Past {
+impl Observer for PastVersions {
     fn begin(&mut self, state: &Shared) -> Result<(), Error> {
         let all = state
             .store
             .range(&RangeQuery::new(KeyRange::all()))
             .map_err(|error| Error::Local(error.to_string()))?;
-        let pairs = all.records.iter().map(Record::decode).filter(|pair| self.watched.has(&pair.key));
+        let pairs = all.records.iter().map(Record::decode).filter(|pair| self.collected.has(&pair.key));
         self.keys =
             pairs.map(|pair| (Bytes::copy_from_slice(&pair.key), vec![Stored { pair, time: 0 }])).collect();
         Ok(())
@@ -111,25 +107,25 @@ impl Observer for Past {
         _: &Store,
         Written { revision, events, time, .. }: Written<'_>,
     ) -> Result<(), Error> {
-        let watched = Vec::from_iter(events.iter().filter(|event| self.watched.has(&event.key)));
-        let container = self.watched.container.as_ref();
-        let is_of_container = watched.iter().any(|event| container.is_some_and(|one| one.key() == event.key));
-        if is_of_container || self.watched.anchors.contains(&self.last) {
+        let collected = Vec::from_iter(events.iter().filter(|event| self.collected.has(&event.key)));
+        let container = self.collected.container.as_ref();
+        let is_of_container = collected.iter().any(|event| container.is_some_and(|one| one.key() == event.key));
+        if is_of_container || self.collected.anchors.contains(&self.last) {
             self.anchor = self.last;
         }
         self.last = revision;
-        if watched.iter().any(|event| event.tombstone)
+        if collected.iter().any(|event| event.tombstone)
             && events.iter().filter(|one| one.tombstone).nth(1).is_some()
         {
             self.bulk.insert(revision);
         }
-        for event in watched {
+        for event in collected {
             let key = Bytes::copy_from_slice(&event.key);
             let pair = match event.tombstone {
                 true => KeyValue { mod_revision: revision, ..KeyValue::default() },
                 false => Record(event.record.clone()).decode(),
             };
-            let is_whole = self.watched.whole.contains(&key);
+            let is_whole = self.collected.whole.contains(&key);
             let versions = self.keys.entry(key.clone()).or_default();
             let is_needless =
                 |old: &mut Stored| !is_whole && !old.is_deletion() && old.pair.mod_revision > self.anchor;
@@ -142,13 +138,13 @@ impl Observer for Past {
     }
 }
 
-impl Past {
-    /// An empty one, for a replay that begins with this full backup.
-    pub(super) fn new(watched: Watched, first: Moment) -> Past {
-        Past { watched, keys: BTreeMap::new(), bulk: BTreeSet::new(), first, last: first.revision, anchor: 0 }
+impl PastVersions {
+    /// Creates an empty collection, for a replay that begins with the full backup `first`.
+    pub(super) fn new(collected: CollectedKeys, first: Moment) -> PastVersions {
+        PastVersions { collected, keys: BTreeMap::new(), bulk: BTreeSet::new(), first, last: first.revision, anchor: 0 }
     }
 
-    /// What a key was at an anchor, at the last revision, or at any if it is whole.
+    /// The version of a key at a revision. The revision must be an anchor or the last revision, unless the key is whole.
     pub(super) fn at(&self, key: &[u8], revision: i64) -> Option<&KeyValue> {
         visible(self.keys.get(key)?, revision)
     }
@@ -160,7 +156,7 @@ impl Past {
 
     /// The selected keys that differ between two anchors, in their order.
     pub(super) fn differences(&self, from: i64, to: i64) -> impl Iterator<Item = Difference> {
-        let selected = self.keys.iter().filter(|(key, _)| self.watched.selects(key));
+        let selected = self.keys.iter().filter(|(key, _)| self.collected.selects(key));
         let both = selected.map(move |(_, versions)| (visible(versions, from), visible(versions, to)));
         both.filter(|(before, after)| before != after)
             .map(|(before, after)| Difference { before: before.cloned(), after: after.cloned() })
@@ -186,15 +182,14 @@ impl Past {
         self.keys.get(key).into_iter().flatten().any(|one| (1..=time).contains(&one.time))
     }
 
-    /// The response that a member would give if it had compacted its history at the full backup. Of a key that is not whole, it has
-    /// only one value, as if the earlier versions were compacted.
+    /// Builds the response that a member would return if it had compacted its history at the full backup. If values are requested for a key that is not whole, the response has only one version, as if the earlier ones were compacted.
     pub(super) fn versions(
         &self,
         HistoryRequest { key, with_values, before, .. }: &HistoryRequest,
     ) -> HistoryResponse {
         let all = self.keys.get(key).into_iter().flatten().rev();
         let older = all.filter(|one| *before == 0 || one.pair.mod_revision < *before);
-        let known = if *with_values && !self.watched.whole.contains(key) { 1 } else { usize::MAX };
+        let known = if *with_values && !self.collected.whole.contains(key) { 1 } else { usize::MAX };
         let versions = older.take(known).map(|one| Version {
             revision: one.pair.mod_revision,
             time: one.time,
@@ -218,7 +213,7 @@ fn visible(versions: &[Stored], revision: i64) -> Option<&KeyValue> {
     (!newest.is_deletion()).then_some(&newest.pair)
 }
 
-/// As [`visible`] for any revision. If that version was dropped, it is a later one.
+/// As [`visible`], for a revision that need not be an anchor. If the version at that revision was dropped, returns a later one.
 fn alive(versions: &[Stored], revision: i64) -> Option<&KeyValue> {
     let next =
         versions.iter().find(|one| one.pair.mod_revision > revision).filter(|next| !next.is_deletion());

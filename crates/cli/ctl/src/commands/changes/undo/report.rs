@@ -2,9 +2,9 @@
 
 use go_compat::json_string;
 
-use super::obstacles::Obstacles;
+use super::blockers::Blockers;
 use crate::base::output::Printer;
-use crate::base::sheet;
+use crate::base::human;
 use crate::writing::plan::{Action, Step};
 
 fn verb(action: Action) -> &'static str {
@@ -23,8 +23,8 @@ fn verb(action: Action) -> &'static str {
 }
 
 /// Why a key is not written, or what to know before it is.
-fn reason(step: &Step, obstacles: &Obstacles) -> Option<String> {
-    if let Some(reason) = obstacles.reason(&step.key).filter(|_| step.action.writes()) {
+fn reason(step: &Step, blockers: &Blockers) -> Option<String> {
+    if let Some(reason) = blockers.reason(&step.key).filter(|_| step.action.writes()) {
         return Some(reason);
     }
     Some(match step.action {
@@ -50,17 +50,17 @@ fn reason(step: &Step, obstacles: &Obstacles) -> Option<String> {
 }
 
 /// Prints the line of a step.
-pub(super) fn plain(step: &Step, obstacles: &Obstacles, out: &mut Printer) {
+pub(super) fn plain(step: &Step, blockers: &Blockers, out: &mut Printer) {
     write!(out, "{:<11}  ", verb(step.action));
-    sheet::print_key(&step.key, out);
-    reason(step, obstacles).inspect(|why| write!(out, "  ({why})"));
+    human::print_key(&step.key, out);
+    reason(step, blockers).inspect(|why| write!(out, "  ({why})"));
     out.end_line();
 }
 
 /// Prints the JSON line of a step. `common` has the fields that all lines share.
-pub(super) fn json(step: &Step, obstacles: &Obstacles, common: &str, out: &mut Printer) {
+pub(super) fn json(step: &Step, blockers: &Blockers, common: &str, out: &mut Printer) {
     out.text("{\"action\":\"").text(verb(step.action)).text("\",\"key\":").base64(&step.key);
-    reason(step, obstacles).inspect(|why| write!(out, ",\"reason\":{}", json_string(why)));
+    reason(step, blockers).inspect(|why| write!(out, ",\"reason\":{}", json_string(why)));
     out.text(",").text(common).text("}").end_line();
 }
 
@@ -68,7 +68,7 @@ fn count(steps: &[Step], action: Action) -> usize {
     steps.iter().filter(|step| step.action == action).count()
 }
 
-/// What is written, or would be, and what needs no writing.
+/// Summarizes how many keys are written, or would be, and how many are left alone.
 pub(super) fn summary(steps: &[Step], to: i64, is_written: bool) -> String {
     let [back, changed, deleted] =
         [Action::PutBack, Action::Change, Action::Delete].map(|action| count(steps, action));
@@ -82,28 +82,28 @@ pub(super) fn summary(steps: &[Step], to: i64, is_written: bool) -> String {
         ),
     };
     if let lasting @ 1.. = steps.iter().filter(|step| step.action.writes() && step.loses_lease).count() {
-        let keys = sheet::count(lasting, "key", "keys");
+        let keys = human::count(lasting, "key", "keys");
         text += &format!(
             "{keys} that had a lease will never expire. Any lock among them stays locked until you delete \
              its key.\n"
         );
     }
     if let done @ 1.. = count(steps, Action::AlreadyDone) {
-        text += &format!("{} already undone.\n", sheet::count(done, "key was", "keys were"));
+        text += &format!("{} already undone.\n", human::count(done, "key was", "keys were"));
     }
     if let locks @ 1.. = count(steps, Action::Lock) {
-        let locks = sheet::count(locks, "key of a lock or election is", "keys of locks and elections are");
+        let locks = human::count(locks, "key of a lock or election is", "keys of locks and elections are");
         text += &format!("{locks} left alone; to undo such a key, add --overwrite KEY.\n");
     }
     if let spared @ 1.. = count(steps, Action::Spared) {
-        let spared = sheet::count(spared, "Lease or Event is", "Leases and Events are");
+        let spared = human::count(spared, "Lease or Event is", "Leases and Events are");
         text +=
             &format!("{spared} left alone; to undo Kubernetes Leases or Events, select them with --kind.\n");
     }
     text
 }
 
-/// The keys that are not undone although they were asked for, and what to do about them. None if there are none.
+/// Describes the selected keys that are not undone, and what to do about them. Returns `None` if there are none.
 pub(super) fn shortfall(steps: &[Step], seen: i64) -> Option<String> {
     let later =
         format!("written after revision {seen} and left as is (to undo such a key too, add --overwrite KEY)");
@@ -142,7 +142,7 @@ pub(super) fn shortfall(steps: &[Step], seen: i64) -> Option<String> {
     ];
     let part = |(action, [one, many], what): (Action, [&str; 2], &str)| match count(steps, action) {
         0 => None,
-        number => Some(format!("{} {what}", sheet::count(number, one, many))),
+        number => Some(format!("{} {what}", human::count(number, one, many))),
     };
     let parts: Vec<String> = kinds.into_iter().filter_map(part).collect();
     (!parts.is_empty()).then(|| parts.join("; "))

@@ -9,8 +9,8 @@ use bytes::Bytes;
 
 use super::Undo;
 use crate::base::failure::Failure;
-use crate::base::sheet;
-use crate::connection::{differences, landmark};
+use crate::base::human;
+use crate::connection::{differences, fingerprint};
 use crate::writing::plan::Action;
 
 impl Undo<'_> {
@@ -27,8 +27,7 @@ impl Undo<'_> {
         Ok(keys)
     }
 
-    /// The lines that say how to undo the revisions in `written`; empty if there are none. Revisions in between that changed nothing
-    /// under the prefix are added to `written`, which keeps commands short.
+    /// Returns the text with the command that undoes the revisions in `written`, or an empty text if there are none. Revisions in between that changed nothing under the prefix are added to `written`, which keeps the command short.
     pub(super) async fn reverse(&mut self) -> Result<String, Failure> {
         let Some(span) = self.written.span() else { return Ok(String::new()) };
         let (to, seen) = (span.start() - 1, *span.end());
@@ -44,7 +43,7 @@ impl Undo<'_> {
         let (mut sum, mut has_leases) = (PlanSum::default(), false);
         self.visit(self.request(seen, to), |part| {
             for difference in &part {
-                landmark::add_difference(&mut sum, difference);
+                fingerprint::add_difference(&mut sum, difference);
                 if let Some(key) = differences::key(difference).filter(|key| !foreign.contains(*key)) {
                     has_leases |=
                         difference.before.iter().chain(&difference.after).any(|pair| pair.lease != 0);
@@ -57,7 +56,7 @@ impl Undo<'_> {
         let only = self.written.flag("only").filter(|_| !foreign.is_empty());
         let flags = only.into_iter().chain(has_leases.then(|| "--include-leased".to_owned())).collect();
         let line = self.line(to, seen, sum, flags, !tty::stdout().is_terminal());
-        // The cluster cannot return to a compacted revision.
+        // A command for all changes since `seen` is offered only if some keys were already undone, and `seen` is not compacted.
         let wider = if left.is_empty() || self.compacted().is_some() {
             String::new()
         } else {
@@ -66,11 +65,11 @@ impl Undo<'_> {
         Ok(format!("{wider}To undo this undo: {line}\n"))
     }
 
-    /// The lines for keys that were already undone. They may be those of a run that was killed, so the operator must decide.
+    /// Returns the text with a wider command, which also covers the `keys` that were already undone. A killed run or another client may have written them, so the operator must decide.
     async fn reverse_all(&self, keys: usize, seen: i64) -> Result<String, Failure> {
         let mut sum = PlanSum::default();
         self.visit(self.request(seen, self.seen), |part| {
-            part.iter().for_each(|difference| landmark::add_difference(&mut sum, difference));
+            part.iter().for_each(|difference| fingerprint::add_difference(&mut sum, difference));
             Ok(())
         })
         .await?;
@@ -78,7 +77,7 @@ impl Undo<'_> {
             "The command that reverses this undo does not cover {} that another client or an earlier run \
              had already undone.\n\
              To undo all changes since revision {} instead: {}\n",
-            sheet::count(keys, "key", "keys"),
+            human::count(keys, "key", "keys"),
             self.seen,
             self.line(self.seen, seen, sum, Vec::new(), false)
         ))

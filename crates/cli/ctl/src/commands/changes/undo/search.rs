@@ -1,43 +1,42 @@
-//! Decides which part of the backups `undo` replays. It begins with the last full backup before the wanted state, or with the newest
-//! one, and goes further back until it has the beginning of each deletion that the undo reverses.
+//! Decides which part of the backups `undo` replays. The search begins with the last full backup before the wanted state, or with the newest one. It goes further back until it has the start of each deletion that the undo reverses. A *route* is a full backup with the increments that are replayed on top of it.
 
 use backup::{Error, Route};
 use kubernetes::{Container, is_encrypted};
 
-use super::beginning::{self, Deletion, SOON, is_terminating};
+use super::deletion_start::{self, Deletion, SOON, is_terminating};
 use super::container::title;
 use super::history::History;
-use super::past::{Past, Watched};
+use super::past::{PastVersions, CollectedKeys};
 use crate::base::failure::{ERROR, Failure};
 use crate::base::progress::Line;
-use crate::base::sheet;
+use crate::base::human;
 use crate::reading::backups::check_encrypted;
 
-/// The next step if the last deletion is not found. A search does not pass a gap, which may hide a later one.
+/// The advice if the last deletion is not found. A search stops at a gap in the backups, because the gap may hide a later deletion than those before it.
 const OTHERS: &str = "`cairn log` lists the deletions that the backups have, also in earlier timelines";
 
 /// What an undo looks for.
 #[derive(Clone, Copy)]
 pub(super) enum Goal {
-    /// The state of a revision. With `to_the_end`, also what has happened to its keys ever since.
+    /// The state at revision `to`. With `to_the_end`, also all later changes of its keys.
     State { to: i64, to_the_end: bool },
     /// The deletion that has left the selected container deleted or terminating.
     Deletion,
-    /// Its last deletion, although it exists.
+    /// The last deletion of the selected container, which exists again.
     EarlierDeletion,
 }
 
 /// Collects the history that a goal needs, as far as the backups have it.
 pub(super) async fn search(
     backups: &mut backup::History,
-    mut watched: Watched,
+    mut collected: CollectedKeys,
     goal: Goal,
-) -> Result<Past, Failure> {
+) -> Result<PastVersions, Failure> {
     let end = backups.timeline.last().revision;
-    // The replay passes the first revision, and ends after the second.
+    // The replay must include the revision `passed`, and ends after the revision `until`.
     let (mut passed, mut until) = match goal {
         Goal::State { to, to_the_end: true } => (to, end),
-        // What Kubernetes did soon afterwards shows whether it was deleting an object.
+        // The replay continues for `SOON` after `to`, because what Kubernetes did next shows whether it was deleting an object.
         Goal::State { to, .. } => {
             let time = backups.listed().filter(|state| state.revision >= to).map(|state| state.time).min();
             let later = backups.listed().filter(|state| time.is_some_and(|time| state.time > time + SOON));
@@ -45,14 +44,14 @@ pub(super) async fn search(
         }
         Goal::Deletion | Goal::EarlierDeletion => (end, end),
     };
-    // `extended` has the revisions of a replay that is repeated from an earlier full backup.
+    // `earlier` is the number of additional, older full backups to span. When a replay is repeated from an earlier full backup, `extended` has the first and last revision of the previous attempt.
     let (mut earlier, mut extended, mut is_blocked) = (0, None, false);
     loop {
         let route = backups.route(passed, until, earlier, 0);
         if let Some((first, last)) = extended
             && !route.as_ref().is_ok_and(|route| route.end().revision >= last)
         {
-            // A damaged file lies between the two full backups.
+            // The longer route ends too early, because a damaged file lies between the two full backups. The search returns to the previous route.
             (passed, earlier, extended, is_blocked) = (first, 0, None, true);
             continue;
         }
@@ -60,7 +59,7 @@ pub(super) async fn search(
             Goal::State { .. } => Failure::from(gap),
             _ => Failure::new(ERROR, format!("{gap}. {OTHERS}")),
         })?;
-        let past = match replay(backups, &route, &watched).await {
+        let past = match replay(backups, &route, &collected).await {
             Ok(past) => past,
             Err(error) => {
                 eprintln!("{}; continuing without that file.", backups.avoid(error)?);
@@ -68,20 +67,21 @@ pub(super) async fn search(
             }
         };
         let (history, first) = (History::Backups(&past), route.full.revision);
-        let deletion = match (&watched.container, goal) {
+        let deletion = match (&collected.container, goal) {
             (None, _) => Deletion::None,
             (Some(container), Goal::State { to, .. }) => {
-                beginning::of_container(history, container, to).await?
+                deletion_start::of_container(history, container, to).await?
             }
             (Some(container), Goal::Deletion) => {
-                beginning::of_container(history, container, past.last).await?
+                deletion_start::of_container(history, container, past.last).await?
             }
-            (Some(container), Goal::EarlierDeletion) => beginning::last_of(history, container).await?,
+            (Some(container), Goal::EarlierDeletion) => deletion_start::last_of(history, container).await?,
         };
         let has_earlier = !is_blocked && backups.last_change(first) == Some(first);
-        let exists = watched.container.as_ref().is_some_and(|one| past.at(&one.key(), past.last).is_some());
+        let exists = collected.container.as_ref().is_some_and(|one| past.at(&one.key(), past.last).is_some());
+        // Whether the deletion may have begun before this replay did.
         let mut is_cut = matches!(deletion, Deletion::Compacted)
-            || watched.container.as_ref().is_some_and(|one| may_be_marked(&past, one));
+            || collected.container.as_ref().is_some_and(|one| may_be_marked(&past, one));
         let to = match (deletion, goal) {
             (Deletion::Began(mark), _) => Some(mark - 1),
             (_, Goal::State { to, .. }) => Some(to),
@@ -93,39 +93,39 @@ pub(super) async fn search(
             }
             _ => None,
         };
-        // An object that was being deleted comes back as it was before.
-        let known = watched.whole.len();
+        // An object that was being deleted at `to` is restored as it was before its mark. That needs all its versions, so the replay is repeated if a key is added to `whole`.
+        let known = collected.whole.len();
         for pair in to.into_iter().flat_map(|to| past.pairs(to)) {
             if past.is_deleted_after(&pair.key, pair.mod_revision)
-                && watched.selects(&pair.key)
+                && collected.selects(&pair.key)
                 && is_terminating(&pair.value)
             {
-                is_cut |= !watched.whole.insert(pair.key.clone())
+                is_cut |= !collected.whole.insert(pair.key.clone())
                     && matches!(
-                        beginning::of_object(history, &pair.key, pair.mod_revision).await?,
+                        deletion_start::of_object(history, &pair.key, pair.mod_revision).await?,
                         Deletion::Compacted
                     );
             }
         }
         if is_cut && has_earlier {
             (passed, earlier, extended) = (first - 1, earlier / 2, Some((first, past.last)));
-        } else if watched.whole.len() == known {
+        } else if collected.whole.len() == known {
             check_encrypted(backups, &route);
             return Ok(past);
         }
     }
 }
 
-async fn replay(backups: &backup::History, route: &Route, watched: &Watched) -> Result<Past, Error> {
-    let (mut past, mut line) = (Past::new(watched.clone(), route.full.moment()), Line::new());
+async fn replay(backups: &backup::History, route: &Route, collected: &CollectedKeys) -> Result<PastVersions, Error> {
+    let (mut past, mut line) = (PastVersions::new(collected.clone(), route.full.moment()), Line::new());
     let progress = &mut |what: &str, done, total| line.draw(what, done, total);
-    backups.replay_in_memory(route, &|key| watched.has(key), &mut past, progress).await?;
+    backups.replay_in_memory(route, &|key| collected.has(key), &mut past, progress).await?;
     Ok(past)
 }
 
 /// Whether the version of an encrypted container in the full backup can be the one that began its deletion: it was written again
 /// soon, or it is a Namespace that had lost its default ServiceAccount.
-fn may_be_marked(past: &Past, container: &Container) -> bool {
+fn may_be_marked(past: &PastVersions, container: &Container) -> bool {
     let (key, first) = (container.key(), past.first);
     let has_account =
         |one: &Container| one.default_account().is_none_or(|key| past.at(&key, first.revision).is_some());
@@ -134,8 +134,8 @@ fn may_be_marked(past: &Past, container: &Container) -> bool {
         && (is_swept || past.is_written_by(&key, first.time + SOON))
 }
 
-/// The refusal if `past`, which ended a search, has no beginning of a container's deletion.
-pub(super) fn not_found(backups: &backup::History, past: &Past, container: &Container) -> Failure {
+/// The failure for a search whose result, `past`, does not contain the start of the container's deletion.
+pub(super) fn not_found(backups: &backup::History, past: &PastVersions, container: &Container) -> Failure {
     let (name, first) = (title(container), past.first.revision);
     let gap = backups.last_change(first).unwrap_or(backups.first().revision);
     let why = if past.at(&container.key(), past.last).is_some_and(|pair| !is_terminating(&pair.value)) {
@@ -153,7 +153,7 @@ pub(super) fn not_found(backups: &backup::History, past: &Past, container: &Cont
         format!(
             "the start of a deletion of {name} was not found in the backups under {}, and {limit}. Check the \
              name, or give --to with a revision or time at which it existed. {OTHERS}",
-            sheet::key(&container.root)
+            human::key(&container.root)
         )
     };
     Failure::new(ERROR, format!("nothing was done: {why}"))

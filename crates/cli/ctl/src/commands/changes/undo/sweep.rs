@@ -1,8 +1,6 @@
-//! Outlasts the deletion of a namespace or a definition that is still under way.
+//! Handles the undo of a namespace or a definition whose deletion is still under way.
 //!
-//! The namespace controller reads the Namespace once, and then deletes kind after kind. Making the Namespace active prevents the next
-//! such sweep, but does not stop the current one, and nothing in the store shows its end. So the undo waits until no more objects
-//! disappear, and then puts those back too.
+//! Kubernetes' namespace controller reads the Namespace once, and then deletes its objects kind after kind; this is called a *sweep* here. Making the Namespace active prevents the next sweep, but does not stop the current one, and nothing in the store shows when it ends. So the undo waits until no more objects disappear, and then puts those back too.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -16,26 +14,26 @@ use kubernetes::{Container, Path, is_encrypted};
 use tokio::time::{Instant, sleep};
 
 use super::history::History;
-use super::{Undo, beginning, deletions, objects};
+use super::{Undo, deletion_start, deletions, objects};
 use crate::base::failure::{ERROR, Failure, INTERRUPTED};
-use crate::base::sheet;
+use crate::base::human;
 use crate::base::signals::Signals;
 use crate::reading::roots::Versions as _;
 use crate::reading::scope::Scope;
 use crate::writing::consent::Plan as _;
 use crate::writing::plan::{Action, Step};
 
-/// How long no object must disappear. A sweep passes the kinds without objects within a few seconds.
+/// A sweep counts as finished when no object has disappeared for this long. A sweep passes the kinds without objects within a few seconds.
 const QUIET: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_secs(2);
 
-/// The controller can update the Namespace before a round writes it, which then needs another round.
+/// The most rounds of waiting and writing. The controller can update the Namespace just before a round writes it, which then needs another round.
 const ROUNDS: usize = 5;
 
-/// The container whose deletion a step from `before` to `after` stops.
+/// If the step from `before` to `after` makes a terminating container active again, returns that container.
 pub(super) fn stopped(scope: &Scope, Difference { before, after }: &Difference) -> Option<Container> {
     let now = before.as_ref().filter(|_| after.is_some())?;
-    scope.container_at(now).filter(|_| beginning::is_terminating(&now.value))
+    scope.container_at(now).filter(|_| deletion_start::is_terminating(&now.value))
 }
 
 /// The encrypted containers that may be terminating, because they have changed and lost objects.
@@ -58,28 +56,27 @@ fn is_lost(containers: &BTreeSet<Container>, Difference { before, after }: &Diff
     let Some(path) = holder.and_then(|one| Path::parse(&one.root, &wanted.key)) else { return false };
     let Some(now) = before else { return true };
     if is_encrypted(&now.value) {
-        // A mark looks like any other update.
-        return now.version == 1 || !path.is_one_of(&beginning::UNMARKED);
+        // Encryption makes a mark look like any other update, so an object counts as lost if it was created anew, or if its kind can be marked.
+        return now.version == 1 || !path.is_one_of(&deletion_start::UNMARKED);
     }
     let both = kubernetes::metadata(&now.value).zip(kubernetes::metadata(&wanted.value));
     both.is_some_and(|(now, wanted)| now.is_terminating || now.uid != wanted.uid)
 }
 
 impl Undo<'_> {
-    /// Drops the containers whose deletion has been over since the revision that was seen: they are active again, or were
-    /// created again. No sweep threatens them, so whatever differs in them was written later, and must stay.
+    /// Removes from `stopped` the containers whose deletion has ended since revision `seen`: they are active again, or were created again. No sweep threatens them, so any difference in them was written later, and must stay.
     pub(super) async fn forget_finished_sweeps(&mut self) -> Result<(), Failure> {
         for container in self.stopped.clone() {
             let key = Bytes::from(container.key());
             let is_over = match self.steps.iter().find(|step| step.key == key).map(|step| step.action) {
-                // An interrupted run has made it active, and this run resumes that one if keys are left.
+                // An interrupted run has made the container active. If keys are left to write, this run resumes that run, and the sweep may still be going on.
                 Some(Action::AlreadyDone) => !self.has_writes(),
                 Some(Action::WrittenLater) => {
                     let last = match self.cluster.newest(&key, 0).await? {
                         Some(last) if last.deleted => self.cluster.newest(&key, last.revision).await?,
                         last => last,
                     };
-                    let may_be_marked = |value| is_encrypted(value) || beginning::is_terminating(value);
+                    let may_be_marked = |value| is_encrypted(value) || deletion_start::is_terminating(value);
                     !last
                         .as_ref()
                         .is_some_and(|last| last.create_revision <= self.seen && may_be_marked(&last.value))
@@ -93,13 +90,13 @@ impl Undo<'_> {
         Ok(())
     }
 
-    /// Puts back what Kubernetes has deleted since the plan was made. These steps replace the earlier ones of their keys.
-    pub(super) async fn outlast_sweeps(&mut self) -> Result<(), Failure> {
+    /// Waits for the sweeps to finish, and puts back what Kubernetes has deleted since the plan was made. The new steps replace the earlier steps for the same keys.
+    pub(super) async fn wait_for_sweeps(&mut self) -> Result<(), Failure> {
         if self.stopped.is_empty() {
             return Ok(());
         }
         let rest = self.line_for(Extent::DeletionsAfter(self.to), self.source.clone(), false);
-        let names = sheet::name(&Vec::from_iter(self.stopped.iter().map(|one| one.name.as_str())).join(", "));
+        let names = human::one_line(&Vec::from_iter(self.stopped.iter().map(|one| one.name.as_str())).join(", "));
         eprintln!(
             "Kubernetes may still be deleting objects in {names}. Waiting until it has deleted none for {} \
              s, to put those back too.\n\
@@ -121,9 +118,9 @@ impl Undo<'_> {
             let mut signals = Signals::catch()?;
             tokio::select! {
                 planned = self.plan_when_quiet(&containers) => planned?,
-                () = signals.come() => return Err(Failure::new(INTERRUPTED, "interrupted")),
+                () = signals.recv() => return Err(Failure::new(INTERRUPTED, "interrupted")),
             }
-            // An object that the plan has listed as left is written only if it has been deleted since.
+            // An object that the plan has reported as left alone is written only if it has been deleted since.
             let left = done.iter().filter(|step| step.action == Action::MaybeMarked);
             let left: BTreeSet<Bytes> = left.map(|step| step.key.clone()).collect();
             self.steps.retain(|step| step.action != Action::Change || !left.contains(&step.key));
@@ -141,7 +138,7 @@ impl Undo<'_> {
         Err(Failure::new(ERROR, "Kubernetes is still deleting objects"))
     }
 
-    /// Plans the lost objects, once no other has joined them for [`QUIET`]. Their number is finite, so that time comes.
+    /// Plans the steps for the lost objects, once no further object has been lost for [`QUIET`]. The number of objects is finite, so the wait ends.
     async fn plan_when_quiet(&mut self, containers: &BTreeSet<Container>) -> Result<(), Failure> {
         let (mut lost, mut last_loss) = (BTreeSet::new(), Instant::now());
         loop {

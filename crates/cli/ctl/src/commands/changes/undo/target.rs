@@ -1,16 +1,16 @@
-//! The revision that an undo goes back to. `--namespace` and `--crd` find it in the history of their container.
+//! Finds the revision that an undo goes back to. Without `--to`, `--namespace` and `--crd` find it in the history of their container.
 
 use kubernetes::Container;
 
 use super::backup::{Backup, Found};
-use super::beginning::{self, Deletion};
+use super::deletion_start::{self, Deletion};
 use super::container::{before_deletion, last_deletion, title};
 use super::history::History;
 use crate::base::command::Call;
 use crate::base::failure::Failure;
 use crate::connection::cluster::Cluster;
 use crate::reading::backups::Location;
-use crate::reading::moment::Typed;
+use crate::reading::point_in_time::RevisionFlag;
 use crate::reading::roots::Versions as _;
 use crate::reading::scope::Scope;
 
@@ -25,7 +25,7 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// `seen` is the revision of `--seen`.
+    /// Finds the target in the cluster's history, or in the backups at `location`. `seen` is the revision of `--seen`.
     pub(super) async fn find(
         call: &Call,
         cluster: &Cluster,
@@ -34,19 +34,19 @@ impl Target {
         mut seen: Option<i64>,
     ) -> Result<Target, Failure> {
         let mut to = call.flags.text("to").to_owned();
-        // The second round has a `--to`, so it is the last.
+        // The loop repeats only if the container was created again. That sets `to`, so the second round is the last.
         loop {
-            let typed = Some(Typed { flag: "to", text: &to }).filter(|_| !to.is_empty());
-            // The backups may not have a recent deletion yet.
+            let revision_flag = Some(RevisionFlag { flag: "to", text: &to }).filter(|_| !to.is_empty());
+            // If the cluster's history has the deletion, the backups are not used, because they may not have such a recent deletion yet.
             if let Some((container, place)) = scope.container().zip(location.as_ref())
                 && !place.is_chosen()
-                && is_recent(cluster, &container, typed).await
+                && is_recent(cluster, &container, revision_flag).await
             {
                 location = None;
             }
             let found = match &location {
-                Some(location) => Backup::read(call, cluster, scope, location.clone(), typed, seen).await?,
-                None => in_history(call, cluster, scope, typed, seen).await?,
+                Some(location) => Backup::read(call, cluster, scope, location.clone(), revision_flag, seen).await?,
+                None => in_history(call, cluster, scope, revision_flag, seen).await?,
             };
             match found {
                 Found::State(to, backup) => return Ok(Target { to, seen, backup: backup.map(|one| *one) }),
@@ -64,12 +64,12 @@ impl Target {
 }
 
 /// Whether the cluster's history has the beginning of the deletion that is to be undone.
-async fn is_recent(cluster: &Cluster, container: &Container, to: Option<Typed<'_>>) -> bool {
+async fn is_recent(cluster: &Cluster, container: &Container, to: Option<RevisionFlag<'_>>) -> bool {
     let history = History::Cluster(cluster);
-    match (beginning::of_container(history, container, cluster.revision).await, to) {
+    match (deletion_start::of_container(history, container, cluster.revision).await, to) {
         (Ok(Deletion::Began(mark)), to) => to.is_none_or(|to| to.text.parse() == Ok(mark - 1)),
         (Ok(Deletion::None), None) => {
-            matches!(beginning::last_of(history, container).await, Ok(Deletion::Began(_)))
+            matches!(deletion_start::last_of(history, container).await, Ok(Deletion::Began(_)))
         }
         _ => false,
     }
@@ -79,22 +79,22 @@ async fn in_history(
     call: &Call,
     cluster: &Cluster,
     scope: &Scope,
-    typed: Option<Typed<'_>>,
+    revision_flag: Option<RevisionFlag<'_>>,
     seen: Option<i64>,
 ) -> Result<Found, Failure> {
     let history = History::Cluster(cluster);
-    let to = match typed {
-        Some(typed) => Some(typed.revision(cluster).await?),
+    let to = match revision_flag {
+        Some(revision_flag) => Some(revision_flag.revision(cluster).await?),
         None => None,
     };
-    // A command with `--plan` keeps its revisions, since that checksum is of the changes between them.
+    // A command with `--plan` keeps its `--to` and `--seen`, since its checksum covers the changes between these revisions.
     let is_fixed = to.is_some_and(|to| call.flags.is_given("plan") || to > cluster.revision);
     let Some(container) = scope.container().filter(|_| !is_fixed) else {
         return Ok(Found::State(to.unwrap_or(cluster.revision), None));
     };
     if to.is_none()
         && history.newest(&container.key(), 0).await?.is_some_and(|one| !one.deleted)
-        && matches!(beginning::of_container(history, &container, cluster.revision).await?, Deletion::None)
+        && matches!(deletion_start::of_container(history, &container, cluster.revision).await?, Deletion::None)
     {
         return Ok(Found::CreatedAgain { deleted: last_deletion(history, &container).await?, is_own: true });
     }

@@ -20,18 +20,17 @@ use super::{connect, refusal};
 use crate::base::cleanup::{self, Unfinished};
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
-use crate::base::{output, sheet};
+use crate::base::{human, output};
 use crate::connection::cluster::Cluster;
 use crate::connection::link::failure;
 
-/// The keys in one response.
+/// The number of keys in one response.
 const PAGE: i64 = 500;
 
-/// The leases that are requested at once.
+/// The number of leases that are requested concurrently.
 const CONCURRENT: usize = 16;
 
-/// The encoded keys, in a file without a name. They arrive in the order of their names and are saved in that of their revisions,
-/// and may not fit into memory.
+/// The encoded keys, in an unnamed temporary file. They arrive in key order but are saved in revision order, and may not fit into memory.
 struct Spool {
     file: File,
     length: u64,
@@ -62,11 +61,11 @@ pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::args(format!("{path} exists; export to a new file")));
     }
     let cluster = connect(&mut call).await?;
-    let is_json = sheet::is_json(&cluster.output, "tenant export")?;
-    let tenants = cluster.ask(OverviewRequest {}).await.map_err(refusal)?.tenants;
+    let is_json = cluster.output.is_json("tenant export")?;
+    let tenants = cluster.send(OverviewRequest {}).await.map_err(refusal)?.tenants;
     let tenant = tenants.iter().find(|tenant| tenant.name == *name);
     let tenant =
-        tenant.ok_or_else(|| Failure::new(ERROR, format!("there is no tenant {}", sheet::name(name))))?;
+        tenant.ok_or_else(|| Failure::new(ERROR, format!("there is no tenant {}", human::one_line(name))))?;
     cluster.remember_revision(cluster.revision).await;
     let pairs = pairs(&cluster, &tenant.prefix, path).await?;
     let leases = leases(&cluster, pairs.leases.clone()).await?;
@@ -77,7 +76,7 @@ pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
         format!(r#"{{"file":{file},"revision":{revision},"keys":{key_count},"leases":{lease_count}}}"#)
     } else {
         let (keys, leases) =
-            (sheet::count(key_count, "key", "keys"), sheet::count(lease_count, "lease", "leases"));
+            (human::count(key_count, "key", "keys"), human::count(lease_count, "lease", "leases"));
         format!("Exported tenant {name} at revision {revision} to {path}: {keys}, {leases}")
     })
 }
@@ -92,7 +91,7 @@ fn directory(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// The keys with a prefix, at the revision at which the command began. They are stored beside `path`.
+/// Reads the keys with a prefix, at the revision at which the command began, into a temporary file beside `path`.
 async fn pairs(cluster: &Cluster, prefix: &Bytes, path: &str) -> Result<Spool, Failure> {
     let (range_end, revision) = (prefix_end(prefix), cluster.revision);
     let mut request =
@@ -102,7 +101,7 @@ async fn pairs(cluster: &Cluster, prefix: &Bytes, path: &str) -> Result<Spool, F
     let mut pairs = Spool { file, length: 0, rows: Vec::new(), leases: BTreeSet::new() };
     loop {
         let page =
-            cluster.ask(request.clone()).await.map_err(|error| match error.is(api::Error::Compacted) {
+            cluster.send(request.clone()).await.map_err(|error| match error.is(api::Error::Compacted) {
                 true => Failure::new(
                     ERROR,
                     format!(
@@ -120,10 +119,10 @@ async fn pairs(cluster: &Cluster, prefix: &Bytes, path: &str) -> Result<Spool, F
     }
 }
 
-/// These leases, in the order of their rows. One that has expired since gets a second, so that its keys expire too.
+/// Reads these leases, in the order in which the snapshot stores them. A lease that has expired meanwhile gets a TTL of one second, so that its keys expire too.
 async fn leases(cluster: &Cluster, ids: BTreeSet<u64>) -> Result<Vec<Lease>, Failure> {
     let lookups = ids.into_iter().map(u64::cast_signed).map(|id| async move {
-        let found = cluster.ask(LeaseTimeToLiveRequest { id, keys: false }).await.map_err(failure)?;
+        let found = cluster.send(LeaseTimeToLiveRequest { id, keys: false }).await.map_err(failure)?;
         Ok(Lease { id, ttl: found.granted_ttl.max(1), remaining_ttl: found.ttl.max(1) })
     });
     stream::iter(lookups).buffered(CONCURRENT).try_collect().await
@@ -155,7 +154,7 @@ fn save(path: &Path, revision: i64, mut pairs: Spool, leases: &[Lease]) -> Resul
     }
     writer.bucket(b"members")?;
     writer.bucket(b"members_removed")?;
-    // A member starts at the compacted revision if that is later than its last row.
+    // The exported revision is stored as the compacted revision. A restored member starts at that revision, even if its last key is older.
     for mark in ["finishedCompactRev", "scheduledCompactRev"] {
         writer.put(b"meta", mark.as_bytes(), &row_key(revision, 0))?;
     }

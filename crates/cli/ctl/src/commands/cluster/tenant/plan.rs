@@ -1,4 +1,4 @@
-//! The writes of `tenant set`, as a function of what the cluster has. It grants only what its flags ask for.
+//! Plans the writes of `tenant set`, as a pure function of the cluster's state. The command grants only the access that its flags request. A *move* is a change of the tenant's prefix.
 //!
 //! The writes are separate requests, and the command can be interrupted after each. Their order makes that harmless:
 //!
@@ -7,8 +7,7 @@
 //! 3. The prefix and the user are saved. Until then, a repeated command sees what the first one saw.
 //! 4. The user gains the role, which has lost all that it is to lose.
 //!
-//! Between 2 and 3 the role has a prefix that the tenant lacks, which looks like a permission that the operator has granted. So a
-//! move first notes that prefix in a [record](move_record). Any later command then moves the role to the prefix that it saves.
+//! Between steps 2 and 3, the role has a prefix that the tenant lacks, which looks like a permission that the operator has granted. So a move first stores that prefix in a [record](move_record). Any later command then moves the role to the prefix that it saves.
 //!
 //! Each change of users or roles fails the requests in flight with an old auth revision. So only what differs is changed.
 
@@ -30,8 +29,7 @@ pub(super) fn role(tenant: &str) -> String {
     format!("tenant-{tenant}")
 }
 
-/// The name of the role that records an unfinished move of a tenant. It has the permissions that moves were about to grant, and
-/// no user has it.
+/// The name of the role that records an unfinished move of a tenant. This role has the permissions that moves were about to grant, and is granted to no user.
 pub(super) fn move_record(tenant: &str) -> String {
     format!("moving-tenant-{tenant}")
 }
@@ -47,9 +45,9 @@ pub(super) struct Change {
 /// The tenant's role and user before the change.
 #[derive(Debug, Default)]
 pub(super) struct Access {
-    /// None if the role does not exist.
+    /// The permissions of the tenant's role; `None` if the role does not exist.
     pub(super) role: Option<Vec<Permission>>,
-    /// The users that have the role. It need only list the new user and those that the change [replaces](Change::replaces).
+    /// The users that have the role. Only the new user and the users that the change [replaces](Change::replaces) need to be listed.
     pub(super) holders: Vec<String>,
     pub(super) has_user: bool,
     /// The permissions in the [record](move_record) of a move; none if there is no record.
@@ -79,7 +77,7 @@ impl Change {
         if let Some(prefix) = &request.prefix
             && user.is_some_and(|user| !user.is_empty())
             && before.as_ref().is_none_or(|before| before.user.is_empty() || before.prefix != *prefix)
-            // That is how --etcd-prefix is written, to which kube-apiserver adds a slash too.
+            // A prefix such as `/cp1` is written like an `--etcd-prefix`, to which kube-apiserver also adds a slash.
             && prefix.starts_with(b"/")
             && prefix.last().is_some_and(u8::is_ascii_alphanumeric)
         {
@@ -94,7 +92,7 @@ impl Change {
         self.request.user.is_some()
     }
 
-    /// The tenant before the change, if it had a user. Otherwise its role can only be left over, as from a removed tenant.
+    /// The tenant before the change, if it had a user. Otherwise the role is not in use, and can only be a leftover, such as from a removed tenant.
     fn in_use(&self) -> Option<&Tenant> {
         self.before.as_ref().filter(|before| !before.user.is_empty())
     }
@@ -115,7 +113,7 @@ impl Change {
             steps.extend(self.permissions(access)?);
         }
         if !steps.is_empty() {
-            steps.splice(..0, self.trial().map(Step::Save));
+            steps.splice(..0, self.support_probe().map(Step::Save));
         }
         let has_record = access.record.is_some() || steps.contains(&Step::AddRecord);
         steps.push(Step::Save(self.request.clone()));
@@ -125,8 +123,8 @@ impl Change {
         Ok(steps)
     }
 
-    /// The part of the request that is refused unless all members support it. It changes no access, and is saved first.
-    fn trial(&self) -> Option<ChangeTenantRequest> {
+    /// The part of the request that the cluster refuses unless all members support it. This part changes no access, so it is saved first, and a refusal leaves the role untouched.
+    fn support_probe(&self) -> Option<ChangeTenantRequest> {
         let without_user = ChangeTenantRequest { user: None, ..self.request.clone() };
         match self.before {
             None => Some(without_user),
@@ -138,7 +136,7 @@ impl Change {
         }
     }
 
-    /// Sets up a role that has none of the tenant's keys, or moves a role to a new prefix. Any other role stays as it is.
+    /// The steps that set up a role that has none of the tenant's keys, or that move a role to a new prefix. Any other role stays as it is.
     fn permissions(&self, access: &Access) -> Result<Vec<Step>, String> {
         let found = access.role.as_deref().unwrap_or_default();
         let recorded = access.record.as_deref().unwrap_or_default();
@@ -168,7 +166,7 @@ impl Change {
         let kind = former.and_then(|former| on_prefix(&found, former)).or(recorded_kind);
         let kind = kind.or(is_new.then_some(Type::Readwrite));
         if self.sets_user() && kind.is_none() && !found.iter().any(is_inside) {
-            // Nothing would remain of the role, and the same command would then set it up with `readwrite`.
+            // This move would leave the role empty, and a repetition of the command would then set it up with `readwrite`. So it is refused.
             let (role, prefix) = (role(name), shell::word(prefix));
             return Err(format!(
                 "role {role} has no permission for exactly the tenant's prefix, so it cannot be moved; first \
@@ -181,7 +179,7 @@ impl Change {
         let elsewhere = found.iter().filter(|one| clears && !is_inside(one) && !is_former(one));
         let mut steps = Vec::from_iter(elsewhere.cloned().map(Step::Revoke));
         let present = on_prefix(&found, prefix);
-        // Before the prefix, with which the role counts as set up.
+        // The compaction counter is granted before the prefix, because a role with the prefix counts as set up, and a repeated command would skip it.
         if is_new && counters.is_empty() && present.or(kind) == Some(Type::Readwrite) {
             steps.push(Step::Grant(permission(Type::Readwrite, counter, Bytes::new())));
         }
@@ -193,7 +191,7 @@ impl Change {
             steps.push(Step::Record(wanted));
         }
         steps.extend(wanted.filter(|_| present.is_none()).map(Step::Grant));
-        // Last, so that running clients keep the keys that are in both prefixes.
+        // The former prefix is revoked last, so that running clients keep access to the keys that are in both prefixes.
         steps.extend(found.iter().filter(|one| is_former(one)).cloned().map(Step::Revoke));
         Ok(steps)
     }

@@ -12,75 +12,75 @@ use apply::tenancy::Tenant;
 
 use super::plan::{Access, Change, Step, move_record, on_prefix, role};
 use crate::base::client::Error;
-use crate::base::{sheet, shell};
+use crate::base::{human, shell};
 use crate::connection::cluster::Cluster;
 
-/// What the plan of a change depends on.
+/// Reads the state of the tenant's role and user, on which the plan of a change depends.
 pub(super) async fn read(cluster: &Cluster, change: &Change) -> Result<Access, Error> {
     if change.after.user.is_empty() && !change.sets_user() {
         return Ok(Access::default());
     }
     let record = permissions(cluster, move_record(&change.after.name)).await?;
     let (role, user) = (role(&change.after.name), &change.after.user);
-    let users = cluster.ask(AuthUserListRequest {}).await?.users;
+    let users = cluster.send(AuthUserListRequest {}).await?.users;
     let mut access = Access { has_user: users.contains(user), record, ..Access::default() };
     access.role = permissions(cluster, role.clone()).await?;
     if access.role.is_none() {
         return Ok(access);
     }
     for name in users.into_iter().filter(|name| name == user || change.replaces(name)) {
-        if cluster.ask(AuthUserGetRequest { name: name.clone() }).await?.roles.contains(&role) {
+        if cluster.send(AuthUserGetRequest { name: name.clone() }).await?.roles.contains(&role) {
             access.holders.push(name);
         }
     }
     Ok(access)
 }
 
-/// None if the role does not exist.
+/// Reads the permissions of a role. Returns `None` if the role does not exist.
 async fn permissions(cluster: &Cluster, role: String) -> Result<Option<Vec<Permission>>, Error> {
-    match cluster.ask(AuthRoleGetRequest { role }).await {
+    match cluster.send(AuthRoleGetRequest { role }).await {
         Err(error) if error.is(api::Error::RoleNotFound) => Ok(None),
         found => Ok(Some(found?.perm)),
     }
 }
 
-/// Takes a step that changes a user or a role. Returns what to tell the operator about it.
+/// Performs a step that changes a user or a role. Returns a message for the operator, if there is one.
 pub(super) async fn write(cluster: &Cluster, tenant: &Tenant, step: Step) -> Result<Option<String>, Error> {
-    let (role, user, name) = (role(&tenant.name), tenant.user.clone(), sheet::name(&tenant.user));
+    let (role, user, name) = (role(&tenant.name), tenant.user.clone(), human::one_line(&tenant.user));
     let record = move_record(&tenant.name);
     let written = match step {
         Step::Save(_) => Ok(None),
         Step::RevokeRole(name) => {
-            let note = format!("Revoked role {role} from user {}.", sheet::name(&name));
-            cluster.ask(AuthUserRevokeRoleRequest { name, role }).await.map(|_| Some(note))
+            let note = format!("Revoked role {role} from user {}.", human::one_line(&name));
+            cluster.send(AuthUserRevokeRoleRequest { name, role }).await.map(|_| Some(note))
         }
-        Step::AddRole => cluster.ask(AuthRoleAddRequest { name: role }).await.map(|_| None),
+        Step::AddRole => cluster.send(AuthRoleAddRequest { name: role }).await.map(|_| None),
         Step::Revoke(revoked) => {
             let note = format!("Revoked the permission {} from role {role}.", shown(&revoked));
             let Permission { key, range_end, .. } = revoked;
-            cluster.ask(AuthRoleRevokePermissionRequest { role, key, range_end }).await.map(|_| Some(note))
+            cluster.send(AuthRoleRevokePermissionRequest { role, key, range_end }).await.map(|_| Some(note))
         }
         Step::Grant(perm) => {
-            cluster.ask(AuthRoleGrantPermissionRequest { name: role, perm: Some(perm) }).await.map(|_| None)
+            cluster.send(AuthRoleGrantPermissionRequest { name: role, perm: Some(perm) }).await.map(|_| None)
         }
         Step::AddUser => {
             let note =
                 format!("Added user {name}. It can only log in with a client certificate for CN={name}.");
             let options = Some(UserAddOptions { no_password: true });
             cluster
-                .ask(AuthUserAddRequest { name: user, options, ..Default::default() })
+                .send(AuthUserAddRequest { name: user, options, ..Default::default() })
                 .await
                 .map(|_| Some(note))
         }
-        Step::GrantRole => cluster.ask(AuthUserGrantRoleRequest { user, role }).await.map(|_| None),
-        Step::AddRecord => cluster.ask(AuthRoleAddRequest { name: record }).await.map(|_| None),
+        Step::GrantRole => cluster.send(AuthUserGrantRoleRequest { user, role }).await.map(|_| None),
+        Step::AddRecord => cluster.send(AuthRoleAddRequest { name: record }).await.map(|_| None),
         Step::Record(perm) => {
-            cluster.ask(AuthRoleGrantPermissionRequest { name: record, perm: Some(perm) }).await.map(|_| None)
+            cluster.send(AuthRoleGrantPermissionRequest { name: record, perm: Some(perm) }).await.map(|_| None)
         }
-        Step::DeleteRecord => cluster.ask(AuthRoleDeleteRequest { role: record }).await.map(|_| None),
+        Step::DeleteRecord => cluster.send(AuthRoleDeleteRequest { role: record }).await.map(|_| None),
     };
     match written {
-        // A request may be sent twice, and a role may list a range twice.
+        // Revoking what is already revoked counts as a success, because a request may be sent twice, and a role may list a range twice.
         Err(error) if error.is(api::Error::RoleNotGranted) || error.is(api::Error::PermissionNotGranted) => {
             Ok(None)
         }
@@ -94,7 +94,7 @@ pub(super) async fn report(cluster: &Cluster, change: &Change, has_changed: bool
     if tenant.user.is_empty() {
         return Ok(());
     }
-    let (access, shown, role) = (read(cluster, change).await?, sheet::name(&tenant.user), role(&tenant.name));
+    let (access, shown, role) = (read(cluster, change).await?, human::one_line(&tenant.user), role(&tenant.name));
     if !access.has_user {
         eprintln!(
             "The tenant's user {shown} does not exist. To add the user, run the command again with --user; \
@@ -106,7 +106,7 @@ pub(super) async fn report(cluster: &Cluster, change: &Change, has_changed: bool
         eprintln!("User {shown} lacks role {role}. To grant the role, run the command again with --user.");
         return Ok(());
     }
-    let prefix = sheet::key(&tenant.prefix);
+    let prefix = human::key(&tenant.prefix);
     if on_prefix(&access.role.unwrap_or_default(), &tenant.prefix) != Some(Type::Readwrite) {
         let grant =
             format!("cairn role grant-permission {role} readwrite {} --prefix", shell::word(&tenant.prefix));
@@ -116,7 +116,7 @@ pub(super) async fn report(cluster: &Cluster, change: &Change, has_changed: bool
     } else if has_changed {
         eprintln!("User {shown} has role {role}, which reads and writes {prefix}.");
     }
-    if !cluster.ask(AuthStatusRequest {}).await?.enabled {
+    if !cluster.send(AuthStatusRequest {}).await?.enabled {
         eprintln!("Authentication is off, so user {shown} has no effect until `cairn auth enable`.");
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Checks whether a cluster can be moved. Each check prints a line.
+//! The checks of `migrate cluster`: whether a cluster can be moved from etcd to Cairn, or back. Each check prints a line.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,8 +7,8 @@ use api::cairnpb::OverviewRequest;
 use api::etcdserverpb::{AlarmType, AuthStatusRequest, RangeRequest};
 use futures_util::future::join_all;
 
-use super::members::{Kind, Member, Members, know_auth_status};
-use super::verification::{self, Verdict};
+use super::members::{Kind, Member, Members, support_auth_status};
+use super::verification::{self, ComparisonResult};
 use crate::base::failure::Failure;
 use crate::base::output::line;
 
@@ -16,7 +16,7 @@ use crate::base::output::line;
 #[derive(Debug, PartialEq, Eq)]
 enum Finding {
     Pass(String),
-    /// Something to know or to do, but no obstacle.
+    /// Information or advice that does not stop the migration.
     Note(String),
     Fail(String),
 }
@@ -40,18 +40,18 @@ pub(super) async fn all(members: &mut Members, replaced: &BTreeMap<String, Strin
         line(&format!("{mark:<6}{about:<10}{message}"))
     };
     print("members", present(&all))?;
-    for finding in &members.census.findings {
+    for finding in &members.topology.findings {
         print("endpoints", Note(finding.to_string()))?;
     }
     print("versions", versions(&all))?;
     print("cluster", cluster_version(members, &all, to).await)?;
     print("health", health(members, &all).await)?;
-    // An earlier check reports members without an answer. One of them may exist only in a wrong member list.
-    let verdict = match all.iter().all(|member| member.info.is_ok()) {
+    // The check `members` reports members that do not respond. Such a member may exist only in a wrong member list, so in that case the lists are compared.
+    let compared = match all.iter().all(|member| member.info.is_ok()) {
         true => Some(verification::compare(members, &all).await),
-        false => members.compare_lists(&all).await.map(|lists| Verdict::Different(lists.to_string())),
+        false => members.compare_lists(&all).await.map(|lists| ComparisonResult::Different(lists.to_string())),
     };
-    let goes_back_with_difference = to == Kind::Etcd && matches!(verdict, Some(Verdict::Different(_)));
+    let goes_back_with_difference = to == Kind::Etcd && matches!(compared, Some(ComparisonResult::Different(_)));
     print("alarms", alarms(members, goes_back_with_difference).await)?;
     if to == Kind::Etcd && has_tenants_or_history(members, &all).await {
         let advice = "the cluster uses tenants or --keep-history, which etcd does not support: turn them \
@@ -59,7 +59,7 @@ pub(super) async fn all(members: &mut Members, replaced: &BTreeMap<String, Strin
         print("tenants", Fail(advice.to_owned()))?;
     }
     if to == Kind::Etcd {
-        // Members do not tell clients whether they have one.
+        // This is always a note, because members do not reveal to clients whether they have a cluster secret.
         let advice = "if the members have a cluster secret, remove the secret first: they would refuse etcd \
                       as a peer (docs/migrate-from-etcd.md)";
         print("secret", Note(advice.to_owned()))?;
@@ -70,7 +70,7 @@ pub(super) async fn all(members: &mut Members, replaced: &BTreeMap<String, Strin
         print("logins", finding)?;
     }
     print("learners", learners(&all))?;
-    for finding in verdict.map(|verdict| data(verdict, &all, to)).unwrap_or_default() {
+    for finding in compared.map(|compared| data(compared, &all, to)).unwrap_or_default() {
         print("data", finding)?;
     }
     print("entries", entries(members, &all).await)?;
@@ -118,7 +118,7 @@ fn versions(all: &[Member]) -> Finding {
     if let Some((_, new)) = newest.filter(|(version, _)| *version >= (3, 8, 0)) {
         return Fail(format!("{}: Cairn can share a cluster only with etcd 3.5 to 3.7", new.described()));
     }
-    // The releases before the last fix in the table of the manual.
+    // These patch releases precede the last fix in the table in docs/reference/clusters.md.
     let is_old = |(version, _): &(_, &Member)| matches!(version, (3, 5, ..36) | (3, 6, ..14) | (3, 7, ..1));
     let Some((version, old)) = etcds(all).filter(is_old).min_by_key(|(version, _)| *version) else {
         return Pass("etcd 3.5 to 3.7 and Cairn can share a cluster".to_owned());
@@ -135,7 +135,7 @@ fn versions(all: &[Member]) -> Finding {
     ))
 }
 
-/// The cluster version decides which etcd can join.
+/// Reports the cluster version, which decides which etcd releases can join. Fails during a downgrade.
 async fn cluster_version(members: &Members, all: &[Member], to: Kind) -> Finding {
     if let Some(version) = all.iter().find_map(Member::downgrade) {
         let message = "wait for it to finish, or run `etcdctl downgrade cancel`";
@@ -155,33 +155,33 @@ async fn cluster_version(members: &Members, all: &[Member], to: Kind) -> Finding
 }
 
 async fn health(members: &Members, all: &[Member]) -> Finding {
-    let asked = all.iter().map(|member| async move {
+    let queries = all.iter().map(|member| async move {
         let Ok(info) = &member.info else { return Some(format!("{} does not respond", member.name())) };
-        // A member that differs from the majority still votes, and a difference does not stop the way back.
+        // A member whose data differs from the majority's serves no keys, but still votes. That does not stop a migration back to etcd.
         if let Some(reason) = info.status.errors.iter().find(|error| error.contains("serves no keys")) {
             return (members.to == Kind::Cairn).then(|| format!("{}: {reason}", member.name()));
         }
-        let question = RangeRequest { key: "health".into(), ..RangeRequest::default() };
-        match members.ask_one(&member.listed, question).await {
-            // A missing permission is an answer too. Learners do not answer linearizable reads.
+        let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
+        match members.send_to(&member.listed, request).await {
+            // A denied read also shows that the member serves. Learners do not serve linearizable reads, so their errors are ignored.
             Err(error) if !error.is(api::Error::PermissionDenied) && !member.listed.is_learner => {
                 Some(format!("{}: {error}", member.name()))
             }
             _ => None,
         }
     });
-    let trouble: Vec<String> = join_all(asked).await.into_iter().flatten().collect();
-    if trouble.is_empty() { Pass("every member serves reads".to_owned()) } else { Fail(join_names(trouble)) }
+    let errors: Vec<String> = join_all(queries).await.into_iter().flatten().collect();
+    if errors.is_empty() { Pass("every member serves reads".to_owned()) } else { Fail(join_names(errors)) }
 }
 
 async fn has_tenants_or_history(members: &Members, all: &[Member]) -> bool {
     let of_cairn = all.iter().filter(|member| member.kind() == Some(Kind::Cairn));
     let overviews =
-        join_all(of_cairn.map(|member| members.ask_one(&member.listed, OverviewRequest {}))).await;
+        join_all(of_cairn.map(|member| members.send_to(&member.listed, OverviewRequest {}))).await;
     overviews.iter().flatten().any(|one| one.has_tenancy())
 }
 
-/// The alarm `CORRUPT` is one more sign of a difference, and so does not stop a cluster that goes back from one.
+/// Fails if an alarm is active. The exception is `CORRUPT` on the way back to etcd with members that are known to differ, because that alarm is only another sign of the difference.
 async fn alarms(members: &Members, goes_back_with_difference: bool) -> Finding {
     match members.alarms().await {
         Ok(alarms) if alarms.is_empty() => Pass("none".to_owned()),
@@ -206,8 +206,7 @@ async fn alarms(members: &Members, goes_back_with_difference: bool) -> Finding {
     }
 }
 
-/// An etcd that serves some calls without a login. Its version shows that; a trial would not, since a client certificate
-/// logs this command in.
+/// Finds a member whose etcd release serves some requests without a login. The version decides; a test request would show nothing, since a client certificate logs this command in.
 fn lenient_member(all: &[Member]) -> Option<&Member> {
     let is_lenient = |version| matches!(version, (3, 4, ..42) | (3, 5, ..28) | (3, 6, ..9));
     etcds(all).find_map(|(version, member)| is_lenient(version).then_some(member))
@@ -216,8 +215,8 @@ fn lenient_member(all: &[Member]) -> Option<&Member> {
 /// Warns of clients that Cairn will refuse, unless authentication is known to be disabled.
 async fn logins(members: &Members, all: &[Member]) -> Option<Finding> {
     let old = lenient_member(all)?;
-    if know_auth_status(all)
-        && members.ask_one(&old.listed, AuthStatusRequest {}).await.is_ok_and(|status| !status.enabled)
+    if support_auth_status(all)
+        && members.send_to(&old.listed, AuthStatusRequest {}).await.is_ok_and(|status| !status.enabled)
     {
         return None;
     }
@@ -239,25 +238,25 @@ fn learners(all: &[Member]) -> Finding {
     }
 }
 
-fn data(verdict: Verdict, all: &[Member], to: Kind) -> Vec<Finding> {
-    match verdict {
-        Verdict::Same(revision, gaps) => {
+fn data(compared: ComparisonResult, all: &[Member], to: Kind) -> Vec<Finding> {
+    match compared {
+        ComparisonResult::Same(revision, gaps) => {
             let same = Pass(format!("the same on all members at revision {revision}"));
             [same].into_iter().chain(gaps.into_iter().map(Note)).collect()
         }
-        Verdict::Different(what) => {
+        ComparisonResult::Different(what) => {
             let message = format!("{what}. {}", verification::next_step(all, to));
             vec![if to == Kind::Etcd { Note(message) } else { Fail(message) }]
         }
-        Verdict::Failed(why) => vec![Fail(why)],
+        ComparisonResult::Failed(why) => vec![Fail(why)],
     }
 }
 
 /// Checks whether each member can apply the entries of all others.
 async fn entries(members: &Members, all: &[Member]) -> Finding {
     let oldest = etcds(all).find(|(version, _)| *version < (3, 6, 0));
-    let ends = etcds(all).find(|(version, _)| ((3, 7, 0)..(3, 7, 4)).contains(version));
-    if let (Some((_, old)), Some((_, new))) = (oldest, ends) {
+    let crashing = etcds(all).find(|(version, _)| ((3, 7, 0)..(3, 7, 4)).contains(version));
+    if let (Some((_, old)), Some((_, new))) = (oldest, crashing) {
         let (old, new) = (old.described(), new.described());
         return Fail(format!(
             "{new} crashes on Raft entries that {old} writes at startup: upgrade the etcd 3.7 member to 3.7.4"
@@ -311,7 +310,7 @@ fn disk(all: &[Member]) -> Finding {
     ))
 }
 
-/// What happens to each member, in that order. A misspelled name in `--replace` would convert that member in place.
+/// Lists what will happen to each member, in the order of the migration. An unknown name in `--replace` fails, because the member that was meant would be converted in place.
 fn plan(all: &[Member], to: Kind, replaced: &BTreeMap<String, String>) -> Vec<Finding> {
     let mut moving: Vec<&Member> = all.iter().filter(|member| member.is_to_move(to)).collect();
     moving.sort_by_key(|member| member.leads());
@@ -321,7 +320,7 @@ fn plan(all: &[Member], to: Kind, replaced: &BTreeMap<String, String>) -> Vec<Fi
         }
         None => Note(format!("{} will be converted in place, and its old files are kept", member.name())),
     });
-    // An earlier run may have replaced it.
+    // A name is accepted if the new member's URL is in the cluster, because an earlier run may have replaced the old member.
     let unknown = replaced.iter().filter(|(name, url)| {
         !all.iter().any(|member| member.listed.name == **name || member.listed.peer_ur_ls.contains(url))
     });
@@ -372,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_does_not_answer_prevents_a_migration() {
+    fn an_unresponsive_member_prevents_a_migration() {
         let mut all = members(&["3.5.29", "3.5.29"]);
         assert_eq!(present(&all), Pass("m1 (etcd 3.5.29), m2 (etcd 3.5.29); m1 is the leader".to_owned()));
         all[1].info = Err("connection refused".to_owned());

@@ -1,4 +1,4 @@
-//! `cairn migrate finish`: gives up the way back to an older etcd.
+//! `cairn migrate finish`: raises the cluster version, after which the cluster cannot go back to an older etcd.
 //!
 //! The request is that of `etcdctl downgrade cancel`, after which the cluster version rises to the highest that all members support.
 
@@ -47,16 +47,16 @@ async fn finish(mut call: Call) -> Result<(), Failure> {
     eprintln!("{plan}");
     if !call.flags.is_set("yes") && io::stdin().is_terminal() && tty::stderr().is_terminal() {
         eprint!("Finish the migration? [y/N] ");
-        let mut answer = String::new();
-        io::stdin().read_line(&mut answer)?;
-        if !["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+        let mut response = String::new();
+        io::stdin().read_line(&mut response)?;
+        if !["y", "yes"].contains(&response.trim().to_lowercase().as_str()) {
             return Err(Failure::new(ERROR, "nothing was changed"));
         }
     }
-    // The answer can take any time.
+    // The prompt may have been open for a long time, so the request gets a new deadline.
     let connected = Connected { until: Some(Instant::now() + call.timeout()), ..connected };
     let request = DowngradeRequest { action: DowngradeAction::Cancel.into(), version: String::new() };
-    connected.show(&Printable::Downgrade("cancel", &connected.ask(request).await?))?;
+    connected.show(&Printable::Downgrade("cancel", &connected.send(request).await?))?;
     line(
         "Within seconds, the cluster version rises to the highest that all members support. An older etcd \
          can no longer join.",

@@ -1,4 +1,4 @@
-//! Requests to the members that a survey has found, while their servers are replaced.
+//! Sends requests to the members of a cluster while a migration replaces their servers. A scan finds the members.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,16 +19,16 @@ use crate::connection::cluster::require_named;
 use crate::connection::comparison::{self, Difference, Subject};
 use crate::connection::connected::connect;
 use crate::connection::link::Link;
-use crate::connection::survey::Surveyor;
-use crate::connection::survey::census::Census;
+use crate::connection::scan::ClusterScanner;
+use crate::connection::scan::topology::Topology;
 
-/// How long etcd may refuse a change of the members.
+/// How long a membership change is retried while etcd refuses it as unhealthy.
 const CHANGED_WITHIN: Duration = Duration::from_secs(60);
 
 /// How long a member may be behind while the member lists are compared.
-const PATIENCE_FOR_LISTS: Duration = Duration::from_secs(5);
+const MAX_WAIT_FOR_LISTS: Duration = Duration::from_secs(5);
 
-/// The server of a member.
+/// The server program that a member runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Etcd,
@@ -44,7 +44,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// A member's answer about itself.
+/// What a member reports about itself.
 #[derive(Clone, Debug)]
 pub(super) struct ServerInfo {
     pub(super) kind: Kind,
@@ -57,7 +57,7 @@ impl ServerInfo {
     }
 }
 
-/// A member, with its answer or an error.
+/// A member from the member list, with its own report or the reason why there is none.
 #[derive(Clone, Debug)]
 pub(super) struct Member {
     pub(super) listed: Listed,
@@ -73,7 +73,7 @@ impl Member {
         self.info.as_ref().is_ok_and(|info| info.status.leader == self.listed.id)
     }
 
-    /// Whether it is a voter that runs another server.
+    /// Whether the member is a voter that does not run the server `to` yet.
     pub(super) fn is_to_move(&self, to: Kind) -> bool {
         !self.listed.is_learner && self.kind() != Some(to)
     }
@@ -92,14 +92,14 @@ impl Member {
         }
     }
 
-    /// The major, minor and patch number of its release, if it runs etcd.
+    /// The major, minor and patch version of the member, if it runs etcd.
     pub(super) fn etcd_version(&self) -> Option<(u32, u32, u32)> {
         let info = self.info.as_ref().ok().filter(|info| info.kind == Kind::Etcd)?;
         let mut parts = info.status.version.split(['.', '-', '+']).map(|part| part.parse().ok());
         Some((parts.next()??, parts.next()??, parts.next()??))
     }
 
-    /// The name and the server.
+    /// The member's name with its server, such as `m1 (etcd 3.5.29)`.
     pub(super) fn described(&self) -> String {
         let name = self.name();
         match &self.info {
@@ -111,23 +111,23 @@ impl Member {
 }
 
 /// Whether all members can apply the entry of an `AuthStatus` request, at which etcd 3.4 panics.
-pub(super) fn know_auth_status(all: &[Member]) -> bool {
+pub(super) fn support_auth_status(all: &[Member]) -> bool {
     all.iter()
         .all(|member| member.info.is_ok() && member.etcd_version().is_none_or(|version| version >= (3, 5, 0)))
 }
 
 /// Connections to all members.
 pub(super) struct Members {
-    surveyor: Surveyor,
+    scanner: ClusterScanner,
     cluster_id: u64,
-    /// The server that they move to.
+    /// The server that the members are migrated to.
     pub(super) to: Kind,
-    /// The endpoints are those of the voters that responded last.
+    /// The client's settings. Their endpoints are those of the voters that responded in the last scan.
     settings: Settings,
-    /// TLS for HTTP requests.
+    /// The TLS client for HTTP requests.
     web: Tls,
-    /// The result of the last survey.
-    pub(super) census: Census,
+    /// The result of the last scan.
+    pub(super) topology: Topology,
     /// The last connection to each member, by its ID.
     links: Mutex<BTreeMap<u64, Link>>,
 }
@@ -136,25 +136,25 @@ impl Members {
     /// Connects to the endpoints of the settings.
     ///
     /// # Errors
-    /// None of them responds, or they lead to several clusters.
+    /// No endpoint responds, or the endpoints lead to several clusters.
     pub(super) async fn of(call: &Call, settings: Settings, to: Kind) -> Result<Members, Failure> {
-        let mut surveyor = Surveyor::new(call, settings.clone());
-        surveyor.is_patient = true;
-        let survey = surveyor.survey().await.map_err(|failure| {
+        let mut scanner = ClusterScanner::new(call, settings.clone());
+        scanner.waits_full_timeout = true;
+        let scan = scanner.scan().await.map_err(|failure| {
             Failure::new(
                 BAD_CONNECTION,
                 format!("no endpoint responds; {}", failure.message.unwrap_or_default()),
             )
         })?;
-        survey.require_one_cluster()?;
-        require_named(call, &survey.anchor.endpoint, survey.anchor.header())?;
+        scan.require_one_cluster()?;
+        require_named(call, &scan.anchor.endpoint, scan.anchor.header())?;
         Ok(Members {
-            surveyor,
+            scanner,
             to,
-            cluster_id: survey.anchor.header().cluster_id,
+            cluster_id: scan.anchor.header().cluster_id,
             web: settings.tls.speaking(&["http/1.1"]),
             settings,
-            census: survey.census,
+            topology: scan.topology,
             links: Mutex::default(),
         })
     }
@@ -165,18 +165,18 @@ impl Members {
 
     /// The deadline for a request that is sent now.
     fn until(&self) -> Option<Instant> {
-        Some(Instant::now() + self.surveyor.timeout)
+        Some(Instant::now() + self.scanner.timeout)
     }
 
-    /// Surveys the cluster. Later requests go to the members that respond.
+    /// Scans the cluster. Later requests go to the members that respond.
     ///
     /// # Errors
     /// There is no quorum, or the endpoints lead to another cluster.
     pub(super) async fn query_all(&mut self) -> Result<Vec<Member>, Failure> {
-        let survey = self.surveyor.survey().await?;
-        survey.require_one_cluster()?;
-        let anchor = &survey.anchor.endpoint;
-        if survey.anchor.header().cluster_id != self.cluster_id {
+        let scan = self.scanner.scan().await?;
+        scan.require_one_cluster()?;
+        let anchor = &scan.anchor.endpoint;
+        if scan.anchor.header().cluster_id != self.cluster_id {
             return Err(Failure::new(
                 ERROR,
                 format!(
@@ -185,29 +185,29 @@ impl Members {
                 ),
             ));
         }
-        if !survey.anchor.has_quorum {
-            let absences: String = survey.census.absences().map(|line| format!("; {line}")).collect();
+        if !scan.anchor.has_quorum {
+            let absences: String = scan.topology.absences().map(|line| format!("; {line}")).collect();
             return Err(Failure::new(ERROR, format!("{anchor} cannot reach a quorum{absences}")));
         }
         let mut members = Vec::new();
         let mut voters = Vec::new();
-        for row in &survey.census.members {
-            let link = survey.link(row);
+        for row in &scan.topology.members {
+            let link = scan.link(row);
             if let Ok(link) = &link {
                 self.links().insert(row.listed.id, link.clone());
                 voters.extend((!row.listed.is_learner).then(|| link.endpoint.clone()));
             }
             members.push(Member { listed: row.listed.clone(), info: link.map(ServerInfo::of) });
         }
-        // The named members may all be replaced.
-        let known = &mut self.surveyor.settings.endpoints;
+        // The voters' addresses are added to the endpoints of later scans, because all members in `--endpoints` may be replaced.
+        let known = &mut self.scanner.settings.endpoints;
         known.retain(|endpoint| !voters.contains(endpoint));
         known.extend(voters.clone());
         if !voters.is_empty() {
             self.settings.endpoints = voters;
         }
-        self.census = survey.census;
-        // A learner that only some members list never responds, and must not block the way back.
+        self.topology = scan.topology;
+        // A learner that only some members list never responds. It is left out, so that it does not block a migration back to etcd.
         let is_unstarted = |member: &Member| member.listed.is_learner && member.listed.name.is_empty();
         if self.to == Kind::Etcd
             && members.iter().any(is_unstarted)
@@ -228,7 +228,7 @@ impl Members {
     /// Compares the member lists of the voters that respond.
     pub(super) async fn compare_lists(&self, all: &[Member]) -> Option<Difference> {
         let voters = self.voter_links(all).await;
-        comparison::compare(&voters, &[Subject::Members], PATIENCE_FOR_LISTS).await.differences.pop()
+        comparison::compare(&voters, &[Subject::Members], MAX_WAIT_FOR_LISTS).await.differences.pop()
     }
 
     /// The address at which a member has responded last.
@@ -239,38 +239,38 @@ impl Members {
     /// Queries a member.
     ///
     /// # Errors
-    /// It does not respond.
+    /// The member does not respond.
     pub(super) async fn query(&self, member: &Listed) -> Result<ServerInfo, String> {
         self.link(member).await.map(ServerInfo::of)
     }
 
-    /// A connection with a new status. A broken one is replaced by one that leads to the same IDs.
+    /// Returns a connection to a member, with a fresh status. A broken connection is replaced by one that leads to the same cluster ID and member ID.
     pub(super) async fn link(&self, member: &Listed) -> Result<Link, String> {
         let is_it =
             |link: &Link| (link.header().cluster_id, link.header().member_id) == (self.cluster_id, member.id);
         let known = self.links().get(&member.id).cloned();
         let addresses = match known {
             Some(mut link) => {
-                let status = link.ask(StatusRequest {}).await;
+                let status = link.send(StatusRequest {}).await;
                 if status.map(|status| link.status = status).is_ok() && is_it(&link) {
                     return Ok(link);
                 }
                 vec![link.endpoint]
             }
-            None => [&self.surveyor.settings.endpoints[..], &member.client_ur_ls].concat(),
+            None => [&self.scanner.settings.endpoints[..], &member.client_ur_ls].concat(),
         };
-        let opened = join_all(addresses.iter().map(|address| self.surveyor.open(address, None))).await;
+        let opened = join_all(addresses.iter().map(|address| self.scanner.open(address, None))).await;
         let link = opened.into_iter().flatten().find(is_it);
         let link = link.ok_or_else(|| format!("member {:x} does not respond", member.id))?;
         self.links().insert(member.id, link.clone());
         Ok(link)
     }
 
-    /// The ID of a process that serves at a member's address, and is not of this cluster.
-    pub(super) async fn stranger_at(&self, member: &Listed) -> Option<u64> {
-        let rows = &self.census.members;
+    /// If the process that serves at a member's address does not belong to this cluster, returns its member ID.
+    pub(super) async fn foreign_member_at(&self, member: &Listed) -> Option<u64> {
+        let rows = &self.topology.members;
         let row = rows.iter().find(|row| row.listed.id == member.id)?;
-        let header = self.surveyor.open(&row.endpoint, None).await.ok()?.header();
+        let header = self.scanner.open(&row.endpoint, None).await.ok()?.header();
         let is_member =
             header.cluster_id == self.cluster_id && rows.iter().any(|row| row.listed.id == header.member_id);
         (!is_member).then_some(header.member_id)
@@ -279,36 +279,36 @@ impl Members {
     /// Sends a request to any member.
     ///
     /// # Errors
-    /// Those of [`client::Client::ask`].
-    pub(super) async fn ask<Q: UnaryRequest>(&self, question: Q) -> Result<Q::Response, Failure> {
-        Ok(connect(&self.settings).await?.ask(question, self.until()).await?)
+    /// The errors of [`client::Client::call`].
+    pub(super) async fn send<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Failure> {
+        Ok(connect(&self.settings).await?.call(request, self.until()).await?)
     }
 
     /// Sends a request to one member.
     ///
     /// # Errors
-    /// Those of [`client::Client::ask`].
-    pub(super) async fn ask_one<Q: UnaryRequest>(
+    /// The errors of [`client::Client::call`].
+    pub(super) async fn send_to<Q: UnaryRequest>(
         &self,
         member: &Listed,
-        question: Q,
+        request: Q,
     ) -> Result<Q::Response, Error> {
-        self.link(member).await.map_err(Error::Settings)?.ask(question).await
+        self.link(member).await.map_err(Error::Settings)?.send(request).await
     }
 
     /// Changes the membership. etcd refuses that until all members have been connected for some seconds.
     ///
     /// # Errors
-    /// It refuses for another reason, or for too long.
-    pub(super) async fn change<Q: UnaryRequest + Clone>(&self, question: Q) -> Result<Q::Response, Failure> {
+    /// The cluster refuses the change for another reason, or for longer than [`CHANGED_WITHIN`].
+    pub(super) async fn change<Q: UnaryRequest + Clone>(&self, request: Q) -> Result<Q::Response, Failure> {
         let until = Instant::now() + CHANGED_WITHIN;
         loop {
             let client = connect(&self.settings).await?;
-            match client.ask(question.clone(), self.until()).await {
+            match client.call(request.clone(), self.until()).await {
                 Err(error) if error.is(api::Error::Unhealthy) && Instant::now() < until => {
                     sleep(Duration::from_secs(1)).await;
                 }
-                answer => return Ok(answer?),
+                response => return Ok(response?),
             }
         }
     }
@@ -316,16 +316,16 @@ impl Members {
     /// The active alarms.
     ///
     /// # Errors
-    /// They are not available.
+    /// No member returns the alarms.
     pub(super) async fn alarms(&self) -> Result<Vec<AlarmMember>, Failure> {
-        let question = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
-        Ok(self.ask(question).await?.alarms)
+        let request = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
+        Ok(self.send(request).await?.alarms)
     }
 
     /// Fetches a page over HTTP; None if there is none.
     pub(super) async fn page(&self, member: &Listed, path: &str) -> Option<String> {
         let endpoint = self.endpoint(member)?;
-        web::get(&self.settings, &self.web, &endpoint, path, self.surveyor.timeout).await.ok()
+        web::get(&self.settings, &self.web, &endpoint, path, self.scanner.timeout).await.ok()
     }
 
     /// The cluster version that a member knows, such as `3.5`.

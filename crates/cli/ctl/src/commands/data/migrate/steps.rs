@@ -1,4 +1,4 @@
-//! Moves the members. What has to be done on a member's machine is printed for the operator.
+//! Migrates the members one at a time. What has to be done on a member's machine is printed for the operator.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,14 +11,14 @@ use tokio::time::{Instant, sleep};
 use tty::shell::quoted;
 
 use super::members::{Kind, Member, Members};
-use super::verification::{self, Verdict};
+use super::verification::{self, ComparisonResult};
 use crate::base::failure::{ERROR, Failure};
 use crate::base::output::line;
 
 /// The interval of queries while waiting.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// How many queries in a row another member may fail to answer while one is being changed.
+/// How many queries in a row another member may fail while one member is being switched.
 const MAX_FAILURES: u32 = 10;
 
 /// The number of attempts to transfer leadership. A transfer fails if the new leader is behind.
@@ -41,14 +41,14 @@ fn stopped(message: impl std::fmt::Display) -> Failure {
 }
 
 impl Steps {
-    /// Completes the step at which an earlier run was stopped.
+    /// Completes the step at which an earlier run was stopped: the switch of a member that is down, or the join of a learner.
     pub(super) async fn finish_last(&mut self) -> Result<(), Failure> {
         let all = self.query_all().await?;
         let failures: Vec<&Member> = all.iter().filter(|member| member.info.is_err()).collect();
         let learners: Vec<&Member> = all.iter().filter(|member| member.listed.is_learner).collect();
         match (&failures[..], &learners[..]) {
-            ([member], []) => self.swap(member, &all).await?,
-            // Any other learner was not added by this command. The checks report it.
+            ([member], []) => self.switch_server(member, &all).await?,
+            // Only a learner that `--replace` names is joined. Any other learner was not added by this command, and the checks report it.
             ([] | [_], [new])
                 if self.is_new(new) && new.kind().is_none_or(|kind| kind == self.members.to) =>
             {
@@ -76,8 +76,8 @@ impl Steps {
             match self.replaced.get(&next.listed.name).cloned() {
                 Some(url) => self.replace(next, &url, &all).await?,
                 None => {
-                    self.hand_over(next, &all).await?;
-                    self.swap(next, &all).await?;
+                    self.transfer_leadership(next, &all).await?;
+                    self.switch_server(next, &all).await?;
                 }
             }
             self.wait_until_equal().await?;
@@ -98,21 +98,21 @@ impl Steps {
     }
 
     /// Transfers leadership, if this member is the leader.
-    async fn hand_over(&self, leaving: &Member, all: &[Member]) -> Result<(), Failure> {
+    async fn transfer_leadership(&self, leaving: &Member, all: &[Member]) -> Result<(), Failure> {
         if !leaving.leads() {
             return Ok(());
         }
         let successors = all.iter().filter(|member| {
             member.listed.id != leaving.listed.id && !member.listed.is_learner && member.info.is_ok()
         });
-        // Members that have moved are preferred, since the others would have to transfer it again.
+        // Members that are already migrated are preferred, since any other would have to transfer leadership again.
         let Some(successor) = successors.max_by_key(|member| member.kind() == Some(self.members.to)) else {
             return Ok(());
         };
         let mut last = String::new();
         for _ in 0..TRANSFERS {
-            let question = MoveLeaderRequest { target_id: successor.listed.id };
-            if let Err(error) = self.members.ask_one(&leaving.listed, question).await {
+            let request = MoveLeaderRequest { target_id: successor.listed.id };
+            if let Err(error) = self.members.send_to(&leaving.listed, request).await {
                 last = format!(": {error}");
             }
             let leader = self.members.query(&leaving.listed).await.map(|info| info.status.leader);
@@ -128,8 +128,8 @@ impl Steps {
         Err(stopped(format!("cannot transfer leadership: {} is still the leader{last}", leaving.name())))
     }
 
-    /// Asks the operator to change a member's server, and waits for it. If another member changes instead, that will do.
-    async fn swap(&self, member: &Member, all: &[Member]) -> Result<(), Failure> {
+    /// Prints how to switch a member's server, and waits until the operator has done so. The wait also ends if the operator switches another member instead.
+    async fn switch_server(&self, member: &Member, all: &[Member]) -> Result<(), Failure> {
         let name = member.name();
         line(&format!("  On the machine of {name} ({})", member.listed.peer_ur_ls.join(", ")))?;
         line(match self.members.to {
@@ -152,7 +152,7 @@ impl Steps {
                 return Ok(());
             }
             if own.is_err()
-                && let Some(other) = self.members.stranger_at(&member.listed).await
+                && let Some(other) = self.members.foreign_member_at(&member.listed).await
             {
                 return Err(stopped(format!(
                     "the address of {name} is served by member {other:x}, which does not belong to this \
@@ -174,7 +174,7 @@ impl Steps {
             for (count, info) in failures.iter_mut().zip(info) {
                 *count = if info.is_ok() { 0 } else { *count + 1 };
             }
-            // While this member runs, another one may be the one that is changed.
+            // One member may be down, because the operator may be switching another member than this one. Two stop the migration.
             let silent =
                 failures.iter().filter(|count| **count >= MAX_FAILURES).count() + usize::from(own.is_err());
             if let Some(at) = failures.iter().position(|count| *count >= MAX_FAILURES).filter(|_| silent > 1)
@@ -197,13 +197,13 @@ impl Steps {
     /// Adds a new member, waits until it has caught up, and removes the old one.
     async fn replace(&mut self, old: &Member, url: &str, all: &[Member]) -> Result<(), Failure> {
         let name = self.name_for(&old.name());
-        // An earlier run may have added it.
+        // An earlier run may have added the new member.
         if !all.iter().any(|member| member.listed.peer_ur_ls.iter().any(|at| at == url)) {
             self.join(&[url.to_owned()], &name, all).await?;
         }
-        // The old member must not go before the new one is known to have its data.
+        // The old member must not be removed before the new one is known to have its data.
         self.wait_until_equal().await?;
-        self.hand_over(old, all).await?;
+        self.transfer_leadership(old, all).await?;
         // The request may go to the old member itself, which can exit before it responds.
         if let Err(failure) = self.members.change(MemberRemoveRequest { id: old.listed.id }).await
             && self.query_all().await?.iter().any(|member| member.listed.id == old.listed.id)
@@ -223,25 +223,25 @@ impl Steps {
         let new = match list.iter().find(|member| member.peer_ur_ls == urls) {
             Some(new) => new.clone(),
             None => {
-                let question = MemberAddRequest { peer_ur_ls: urls.to_vec(), is_learner: true };
-                let added = self.members.change(question).await?;
+                let request = MemberAddRequest { peer_ur_ls: urls.to_vec(), is_learner: true };
+                let added = self.members.change(request).await?;
                 list = added.members;
                 added.member.unwrap_or_default()
             }
         };
         if new.name.is_empty() {
-            let founders = list.iter().flat_map(|member| {
+            let initial_cluster = list.iter().flat_map(|member| {
                 let called = if member.id == new.id { name } else { &member.name };
                 member.peer_ur_ls.iter().map(move |url| format!("{called}={url}"))
             });
-            let founders = founders.collect::<Vec<_>>().join(",");
+            let initial_cluster = initial_cluster.collect::<Vec<_>>().join(",");
             line(&format!(
                 "  On the new machine, start {} on an empty data directory, with the usual flags and:",
                 self.members.to
             ))?;
             line(&format!("    --name={} --initial-cluster-state=existing", quoted(name)))?;
             line(&format!("    --initial-advertise-peer-urls={}", quoted(&urls.join(","))))?;
-            line(&format!("    --initial-cluster={}", quoted(&founders)))?;
+            line(&format!("    --initial-cluster={}", quoted(&initial_cluster)))?;
         }
         line(&format!("  Waiting until {name} has all data ..."))?;
         self.promote(new.id, name).await
@@ -266,7 +266,7 @@ impl Steps {
                 // etcd loses the user when it forwards this request to the leader, so it goes there directly.
                 if let Some(leader) = all.iter().find(|member| member.leads())
                     && let Err(error) =
-                        self.members.ask_one(&leader.listed, MemberPromoteRequest { id }).await
+                        self.members.send_to(&leader.listed, MemberPromoteRequest { id }).await
                 {
                     refusal = format!(": {error}");
                 }
@@ -291,11 +291,11 @@ impl Steps {
             let Some(behind) = behind else {
                 return self.report(verification::compare(&self.members, &all).await, &all);
             };
-            // A member with a wrong list may never catch up, and one that is only in such a list never responds.
+            // The member lists are compared while waiting, because a member with a wrong list may never catch up, and a member that exists only in such a list never responds.
             if self.members.to == Kind::Cairn
                 && let Some(lists) = self.members.compare_lists(&all).await
             {
-                return self.report(Verdict::Different(lists.to_string()), &all);
+                return self.report(ComparisonResult::Different(lists.to_string()), &all);
             }
             if Instant::now() > until {
                 return Err(stopped(format!("{} has not caught up after {:?}", behind.name(), self.wait)));
@@ -304,24 +304,24 @@ impl Steps {
         }
     }
 
-    fn report(&self, verdict: Verdict, all: &[Member]) -> Result<(), Failure> {
+    fn report(&self, compared: ComparisonResult, all: &[Member]) -> Result<(), Failure> {
         let next_step = verification::next_step(all, self.members.to);
-        match verdict {
-            Verdict::Same(revision, gaps) => {
+        match compared {
+            ComparisonResult::Same(revision, gaps) => {
                 line(&format!("  all {} members have the same data at revision {revision}", all.len()))?;
                 gaps.iter().try_for_each(|gap| line(&format!("  {gap}")))
             }
-            Verdict::Different(what) if self.members.to == Kind::Etcd => {
+            ComparisonResult::Different(what) if self.members.to == Kind::Etcd => {
                 line(&format!("  {what}. {next_step}"))
             }
-            Verdict::Different(what) => {
+            ComparisonResult::Different(what) => {
                 Err(Failure::new(ERROR, format!("{what}\nThe migration has stopped. {next_step}.")))
             }
-            Verdict::Failed(why) => Err(stopped(why)),
+            ComparisonResult::Failed(why) => Err(stopped(why)),
         }
     }
 
-    /// Queries all members. Without a leader the member list is not available for a moment.
+    /// Queries all members, with retries, because the member list is not available during an election.
     async fn query_all(&mut self) -> Result<Vec<Member>, Failure> {
         for _ in 0..MAX_FAILURES {
             if let Ok(all) = self.members.query_all().await {

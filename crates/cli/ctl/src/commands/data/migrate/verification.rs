@@ -1,13 +1,13 @@
-//! Compares the members with each other, before the first switch and after each.
+//! Compares the members with each other, before the first member is migrated and after each one.
 
 use std::time::Duration;
 
-use super::members::{Kind, Member, Members, know_auth_status};
+use super::members::{Kind, Member, Members, support_auth_status};
 use crate::connection::comparison::keys::{self, Keys};
 use crate::connection::comparison::{self, Subject};
 
 /// How long members may be behind, or have hashes that cannot be compared because of running compactions.
-const PATIENCE: Duration = Duration::from_secs(60);
+const MAX_WAIT: Duration = Duration::from_secs(60);
 
 const SUBJECTS: [Subject; 6] = [
     Subject::Members,
@@ -19,12 +19,12 @@ const SUBJECTS: [Subject; 6] = [
 ];
 
 /// The result of a comparison.
-pub(super) enum Verdict {
-    /// No difference at this revision. The sentences name what could not be compared, such as for lack of a permission.
+pub(super) enum ComparisonResult {
+    /// The members have the same data at this revision. The sentences name what could not be compared, for example for lack of a permission.
     Same(i64, Vec<String>),
-    /// The differences.
+    /// The members differ, as the text describes.
     Different(String),
-    /// Why the keys could not be compared.
+    /// The keys could not be compared, for this reason.
     Failed(String),
 }
 
@@ -52,15 +52,15 @@ pub(super) fn next_step(all: &[Member], to: Kind) -> &'static str {
     }
 }
 
-/// Compares everything. All members have responded.
-pub(super) async fn compare(members: &Members, all: &[Member]) -> Verdict {
+/// Compares all subjects, and then the keys. All members must have responded.
+pub(super) async fn compare(members: &Members, all: &[Member]) -> ComparisonResult {
     let subjects = Vec::from_iter(
-        SUBJECTS.into_iter().filter(|one| *one != Subject::AuthRevision || know_auth_status(all)),
+        SUBJECTS.into_iter().filter(|one| *one != Subject::AuthRevision || support_auth_status(all)),
     );
     let voters = members.voter_links(all).await;
-    let found = comparison::compare(&voters, &subjects, PATIENCE).await;
+    let found = comparison::compare(&voters, &subjects, MAX_WAIT).await;
     if !found.differences.is_empty() {
-        return Verdict::Different(
+        return ComparisonResult::Different(
             Vec::from_iter(found.differences.iter().map(ToString::to_string)).join(". Also, "),
         );
     }
@@ -69,14 +69,14 @@ pub(super) async fn compare(members: &Members, all: &[Member]) -> Verdict {
     let is_linked = |id| voters.iter().any(|(_, link)| link.header().member_id == id);
     if let Some(silent) = all.iter().find(|member| !member.listed.is_learner && !is_linked(member.listed.id))
     {
-        return Verdict::Failed(format!("{} does not respond", silent.name()));
+        return ComparisonResult::Failed(format!("{} does not respond", silent.name()));
     }
-    match keys::compare(&voters, PATIENCE).await {
-        Keys::Same { revision } => Verdict::Same(revision, gaps),
-        Keys::Different(what) => Verdict::Different(what),
+    match keys::compare(&voters, MAX_WAIT).await {
+        Keys::Same { revision } => ComparisonResult::Same(revision, gaps),
+        Keys::Different(what) => ComparisonResult::Different(what),
         Keys::CompactedDifferently => {
-            Verdict::Different("for a minute, the members have had different compacted revisions".to_owned())
+            ComparisonResult::Different("for a minute, the members have had different compacted revisions".to_owned())
         }
-        Keys::NotCompared(why) => Verdict::Failed(why),
+        Keys::NotCompared(why) => ComparisonResult::Failed(why),
     }
 }

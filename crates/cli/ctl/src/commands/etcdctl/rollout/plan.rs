@@ -1,19 +1,15 @@
 //! Decides whether a change of the StatefulSet keeps the quorum.
 //!
-//! Kubernetes deletes surplus pods at once. It then replaces the others from the highest ordinal down, and
-//! waits until each is ready. With `podManagementPolicy: Parallel`, it ignores lower pods that are not ready,
-//! and it never consults the disruption budget. So when it stops a pod, all higher pods are ready, and the
-//! lower ones are as they were before the change. The worst moment is the restart of the highest ready pod.
+//! Kubernetes deletes surplus pods at once. It then replaces the others from the highest ordinal down, and waits until each is ready. With `podManagementPolicy: Parallel`, it ignores lower pods that are not ready, and it never consults the disruption budget. So when it stops a pod, all higher pods are ready, and the lower ones are as they were before the change. The quorum is most at risk during the restart of the highest ready pod.
 //!
-//! A broken pod above all ready ones is therefore no obstacle. That is the state after a failed upgrade.
+//! A broken pod above all ready ones therefore does not block the change. That is the state after a failed upgrade.
 
 /// What a pod's metrics port reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pod {
     Unreachable,
     NotReady,
-    /// The member is ready, but Kubernetes may not count the pod yet. A rollout that is under way stops the
-    /// next pod when it does.
+    /// The member is ready, but Kubernetes may not count the pod as ready yet. Once it does, a rollout that is under way stops the next pod.
     JustStarted,
     Ready,
 }
@@ -23,11 +19,11 @@ pub(super) enum Pod {
 pub(super) struct View {
     /// The number of pods after the change.
     pub(super) replicas: usize,
-    /// The number of members that the running release has recorded.
+    /// The number of members before the change, as the running Helm release has recorded it.
     pub(super) previous: Option<usize>,
-    /// None if the member list could not be read.
+    /// The ordinals of the members; `None` if the member list could not be read.
     pub(super) members: Option<Vec<usize>>,
-    /// Includes every member, every pod that stays, and the first that does not.
+    /// The state of each pod, by ordinal. Includes every member, every pod that stays, and the first surplus pod.
     pub(super) pods: Vec<Pod>,
 }
 
@@ -36,60 +32,60 @@ pub(super) enum Step {
     Proceed,
     Remove(usize),
     /// The change may proceed if this state lasts.
-    Wait(Doubt),
+    Wait(WaitReason),
     /// The change is refused if this state lasts.
-    Refuse(Obstacle),
+    Refuse(RefusalReason),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Doubt {
-    /// As before the first installation, in a pause, or before a restore.
+pub(super) enum WaitReason {
+    /// No pod is ready, as before the first installation, while the cluster is paused, or before a restore.
     NoPodReady,
     JustStarted(usize),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Obstacle {
-    /// The quorum cannot spare this pod.
+pub(super) enum RefusalReason {
+    /// The restart of this pod would cost the quorum.
     Restart(usize),
     /// Too few of the pods that stay are ready.
     TooFewStay,
-    /// The cluster has surplus members, which cannot be removed.
+    /// The cluster has surplus members, but the member list cannot be read, so they cannot be removed.
     NoMemberList,
     /// The cluster has a quorum, but the state of its pods is unknown.
     NoProbes,
 }
 
 impl View {
-    /// The next step. Every obstacle is found before the first member is removed.
+    /// Chooses the next step. Every reason for a refusal is found before the first member is removed.
     pub(super) fn step(&self) -> Step {
         let (stay, go) = self.pods.split_at(self.replicas);
         let surplus = self.members.iter().flatten().copied().filter(|at| *at >= self.replicas);
-        // Members that are down go first, since their removal adds to what the quorum can spare.
+        // Members that are down are removed first, since that raises the number of failures that the cluster tolerates.
         let next = surplus.max_by_key(|at| (!self.is_ready(*at), *at));
         let is_reachable = |pods: &[Pod]| pods.iter().any(|pod| *pod != Pod::Unreachable);
         let has_shrunk = self.previous.is_some_and(|previous| previous > self.replicas) || is_reachable(go);
         match self.members {
-            None if has_shrunk => return Step::Refuse(Obstacle::NoMemberList),
-            Some(_) if !is_reachable(&self.pods) => return Step::Refuse(Obstacle::NoProbes),
+            None if has_shrunk => return Step::Refuse(RefusalReason::NoMemberList),
+            Some(_) if !is_reachable(&self.pods) => return Step::Refuse(RefusalReason::NoProbes),
             _ => {}
         }
 
         let quorum = self.replicas / 2 + 1;
         if next.is_some() && self.replicas - self.not_ready().count() < quorum {
-            return Step::Refuse(Obstacle::TooFewStay);
+            return Step::Refuse(RefusalReason::TooFewStay);
         }
         let Some(highest) = (0..self.replicas).rfind(|at| self.is_ready(*at)) else {
-            return Step::Wait(Doubt::NoPodReady);
+            return Step::Wait(WaitReason::NoPodReady);
         };
-        // One or two members have no quorum during any restart.
+        // A cluster of one or two members loses its quorum during any restart, so its changes are not refused for that.
         let spare = self.replicas - quorum;
         if spare > 0 && self.not_ready().filter(|at| *at < highest).count() >= spare {
-            return Step::Refuse(Obstacle::Restart(highest));
+            return Step::Refuse(RefusalReason::Restart(highest));
         }
         match (next, stay.iter().position(|pod| *pod == Pod::JustStarted)) {
             (Some(at), _) => Step::Remove(at),
-            (None, Some(at)) if spare > 0 => Step::Wait(Doubt::JustStarted(at)),
+            (None, Some(at)) if spare > 0 => Step::Wait(WaitReason::JustStarted(at)),
             (None, _) => Step::Proceed,
         }
     }
@@ -159,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn exactly_the_changes_that_would_take_the_quorum_are_refused_before_any_removal() {
+    fn changes_that_lose_the_quorum_are_refused_before_any_removal() {
         for (before, previous, replicas) in changes().filter(|(cluster, ..)| cluster.has_quorum()) {
             let case = format!("{before:?} to {replicas}");
             let mut cluster = before;
@@ -185,26 +181,26 @@ mod tests {
     fn a_cluster_without_a_quorum_can_be_changed_but_not_shrunk() {
         for (cluster, previous, replicas) in changes().filter(|(cluster, ..)| !cluster.has_quorum()) {
             let expected = match replicas < previous {
-                true => Step::Refuse(Obstacle::NoMemberList),
-                false => Step::Wait(Doubt::NoPodReady),
+                true => Step::Refuse(RefusalReason::NoMemberList),
+                false => Step::Wait(WaitReason::NoPodReady),
             };
             assert_eq!(cluster.view(previous, replicas).step(), expected, "{cluster:?} to {replicas}");
         }
     }
 
     #[test]
-    fn partial_knowledge_hides_no_obstacle() {
+    fn unsafe_changes_are_refused_with_incomplete_observations() {
         use Pod::{JustStarted, Ready, Unreachable};
         let three = Some(vec![0, 1, 2]);
         for (members, pods, expected) in [
             // The change replaces the credentials.
             (None, [Ready, Ready, Ready, Unreachable], Step::Proceed),
-            (None, [Unreachable, Ready, Ready, Unreachable], Step::Refuse(Obstacle::Restart(2))),
-            (None, [Ready; 4], Step::Refuse(Obstacle::NoMemberList)),
+            (None, [Unreachable, Ready, Ready, Unreachable], Step::Refuse(RefusalReason::Restart(2))),
+            (None, [Ready; 4], Step::Refuse(RefusalReason::NoMemberList)),
             // A network policy admits only clients.
-            (three.clone(), [Unreachable; 4], Step::Refuse(Obstacle::NoProbes)),
-            (three, [Ready, JustStarted, Ready, Unreachable], Step::Wait(Doubt::JustStarted(1))),
-            (None, [Unreachable; 4], Step::Wait(Doubt::NoPodReady)),
+            (three.clone(), [Unreachable; 4], Step::Refuse(RefusalReason::NoProbes)),
+            (three, [Ready, JustStarted, Ready, Unreachable], Step::Wait(WaitReason::JustStarted(1))),
+            (None, [Unreachable; 4], Step::Wait(WaitReason::NoPodReady)),
         ] {
             let view = View { replicas: 3, previous: None, members, pods: pods.to_vec() };
             assert_eq!(view.step(), expected, "{view:?}");

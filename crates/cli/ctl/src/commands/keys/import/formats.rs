@@ -1,4 +1,4 @@
-//! The three formats of a file. Its outer shape, or the fields of its first entry, show which one it is.
+//! Parses the three file formats of `import`. A file's outer shape, or the fields of its first entry, show which format it has.
 //!
 //! | written by | shape | key | value |
 //! |---|---|---|---|
@@ -6,7 +6,7 @@
 //! | `etcdctl get -w json` | `{"header": …, "kvs": […]}`, or that list with its revisions | base64 | base64; absent if empty |
 //! | `consul kv export`, `/v1/kv/?recurse` | `[…]`, with field names in either case | text | base64; null if empty |
 //!
-//! Consul does not require `flags`, but a list without them could also have been cut from the other two. See [`Clues`].
+//! Consul does not require the field `flags`, but a list without it could also have been cut out of a file in one of the other two formats. [`ConsulEvidence`] decides that case.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -16,7 +16,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Map, Value};
 
-use super::scanner::{Flaw, Scanner};
+use super::scanner::{ParseError, Scanner};
 
 const EXPECTED: &str = "expected the JSON of `cairn export`, `etcdctl get -w json` or `consul kv export`";
 
@@ -32,22 +32,22 @@ const PREFIX: [&str; 2] = ["prefix", "prefix_base64"];
 pub(super) struct Entry {
     pub(super) key: Bytes,
     pub(super) value: Bytes,
-    /// The lease that it had, or 0.
+    /// The lease that the key had, or 0.
     pub(super) lease: i64,
-    /// Whether it belonged to a lock or an election.
+    /// Whether the key belonged to a lock or an election.
     pub(super) is_lock: bool,
     pub(super) line: u64,
 }
 
-/// What a file says about all its keys.
+/// What a file states about its keys as a whole.
 #[derive(Default)]
-pub(super) struct About {
+pub(super) struct FileInfo {
     pub(super) prefix: Bytes,
-    /// That of an export of Cairn.
+    /// The revision of the export, which only `cairn export` records.
     pub(super) revision: Option<i64>,
     /// False for the output of `etcdctl get --keys-only`.
     pub(super) has_values: bool,
-    /// The file says that its range has more keys than it lists.
+    /// Whether the file states that its range has more keys than it lists.
     pub(super) is_partial: bool,
     pub(super) notes: BTreeSet<&'static str>,
 }
@@ -61,18 +61,17 @@ enum Format {
 
 type Fields = Map<String, Value>;
 
-/// What shows that a list is Consul's: a field that only Consul has, or else that all values are base64 of text and the keys are not.
-/// Plain values such as `8080` and `true` are valid base64, but not of text.
+/// The evidence that a bare list comes from Consul: a field that only Consul has, or else that all values are base64-encoded text and the keys are not. Plain values such as `8080` and `true` are valid base64, but do not decode to text.
 #[derive(Default)]
-struct Clues {
+struct ConsulEvidence {
     has_own_field: bool,
     has_plain_key: bool,
-    /// The first line with each.
+    /// The first line whose key is base64-encoded text, and the first line whose value does not decode to text.
     encoded_key: Option<u64>,
     binary_value: Option<u64>,
 }
 
-impl Clues {
+impl ConsulEvidence {
     fn add(&mut self, entry: &Entry) {
         let is_text = |bytes: &[u8]| {
             str::from_utf8(bytes)
@@ -88,19 +87,19 @@ impl Clues {
 
 type Visit<'a> = &'a mut dyn FnMut(Entry) -> Result<(), String>;
 
-/// Reads a list of entries. It has no `format` if it is the whole file.
+/// Reads a list of entries. `format` is `None` if the list is the whole file; its first entry then decides the format.
 fn list(
     scanner: &mut Scanner<'_>,
     mut format: Option<Format>,
-    about: &mut About,
+    info: &mut FileInfo,
     visit: Visit<'_>,
-) -> Result<(), Flaw> {
-    let mut clues = Clues::default();
+) -> Result<(), ParseError> {
+    let mut evidence = ConsulEvidence::default();
     scanner.list(*b"[]", |scanner| {
         let line = scanner.line;
-        let flaw = |why: String| Flaw { line, why };
+        let parse_error = |why: String| ParseError { line, why };
         let Value::Object(mut fields) = scanner.value()? else {
-            return Err(flaw("an entry must be an object with a key and a value".into()));
+            return Err(parse_error("an entry must be an object with a key and a value".into()));
         };
         let has_revision =
             || ["create_revision", "mod_revision"].iter().any(|name| fields.contains_key(*name));
@@ -109,36 +108,36 @@ fn list(
         if format == Format::Consul {
             for (name, value) in std::mem::take(&mut fields) {
                 if fields.insert(name.to_ascii_lowercase(), value).is_some() {
-                    return Err(flaw("this entry has the same field twice".into()));
+                    return Err(parse_error("this entry has the same field twice".into()));
                 }
             }
-            clues.has_own_field |= fields.contains_key("flags") || fields.contains_key("modifyindex");
+            evidence.has_own_field |= fields.contains_key("flags") || fields.contains_key("modifyindex");
         }
-        let mut entry = entry(&fields, format, line, about);
-        if format == Format::Consul && !clues.has_own_field {
-            entry = entry.inspect(|entry| clues.add(entry)).map_err(|why| format!("{why}; {AMBIGUOUS}"));
+        let mut entry = entry(&fields, format, line, info);
+        if format == Format::Consul && !evidence.has_own_field {
+            entry = entry.inspect(|entry| evidence.add(entry)).map_err(|why| format!("{why}; {AMBIGUOUS}"));
         }
-        entry.and_then(&mut *visit).map_err(flaw)
+        entry.and_then(&mut *visit).map_err(parse_error)
     })?;
-    if format == Some(Format::Consul) && !clues.has_own_field {
-        if let Some(line) = clues.binary_value.or(clues.encoded_key.filter(|_| !clues.has_plain_key)) {
-            return Err(Flaw { line, why: AMBIGUOUS.into() });
+    if format == Some(Format::Consul) && !evidence.has_own_field {
+        if let Some(line) = evidence.binary_value.or(evidence.encoded_key.filter(|_| !evidence.has_plain_key)) {
+            return Err(ParseError { line, why: AMBIGUOUS.into() });
         }
-        about.notes.insert("the list is read as a Consul export, so its values are decoded from base64");
+        info.notes.insert("the list is read as a Consul export, so its values are decoded from base64");
     }
     Ok(())
 }
 
 /// Passes each key of a file to `visit`.
-pub(super) fn read(input: &mut dyn Read, visit: Visit<'_>) -> Result<About, Flaw> {
+pub(super) fn read(input: &mut dyn Read, visit: Visit<'_>) -> Result<FileInfo, ParseError> {
     let mut scanner = Scanner::new(input);
-    let mut about = About::default();
+    let mut info = FileInfo::default();
     let mut listed = 0;
     let mut counted = |entry| {
         listed += 1;
         visit(entry)
     };
-    let mut entries = |scanner: &mut Scanner<'_>, format| list(scanner, format, &mut about, &mut counted);
+    let mut entries = |scanner: &mut Scanner<'_>, format| list(scanner, format, &mut info, &mut counted);
     let mut outer = Fields::new();
     match scanner.peek()? {
         Some(b'[') => entries(&mut scanner, None)?,
@@ -151,39 +150,39 @@ pub(super) fn read(input: &mut dyn Read, visit: Visit<'_>) -> Result<About, Flaw
                     "keys" => entries(scanner, Some(Format::Cairn)).map(|()| Value::Null),
                     "kvs" => entries(scanner, Some(Format::Etcdctl)).map(|()| Value::Null),
                     "prefix" | "prefix_base64" | "revision" | "header" | "count" | "more" => scanner.value(),
-                    _ => Err(scanner.flaw(format!("unknown field {name:?}; {EXPECTED}"))),
+                    _ => Err(scanner.parse_error(format!("unknown field {name:?}; {EXPECTED}"))),
                 };
                 outer.insert(name.to_owned(), value?);
-                either(&outer, PREFIX).map(drop).map_err(|why| scanner.flaw(why))
+                either(&outer, PREFIX).map(drop).map_err(|why| scanner.parse_error(why))
             })?;
             if !["keys", "kvs", "header"].into_iter().any(|name| outer.contains_key(name)) {
-                return Err(scanner.flaw(EXPECTED));
+                return Err(scanner.parse_error(EXPECTED));
             }
         }
         Some(b'n') if scanner.value().is_ok_and(|value| value.is_null()) => {
-            about.notes.insert("the file is `null`, which `jq .kvs` prints if it finds no keys");
+            info.notes.insert("the file is `null`, which `jq .kvs` prints if it finds no keys");
         }
         Some(byte) => {
             return Err(
-                scanner.flaw(format!("the file begins with {}; {EXPECTED}", go_compat::quote(&[byte])))
+                scanner.parse_error(format!("the file begins with {}; {EXPECTED}", go_compat::quote(&[byte])))
             );
         }
-        None => return Err(scanner.flaw("the file is empty")),
+        None => return Err(scanner.parse_error("the file is empty")),
     }
     if scanner.peek()?.is_some() {
-        return Err(scanner.flaw("there is text after the end of the export"));
+        return Err(scanner.parse_error("there is text after the end of the export"));
     }
     if !outer.contains_key("kvs") && !outer.contains_key("keys") && integer(outer.get("count")) > Some(0) {
-        return Err(scanner.flaw("the file has only a count and no keys; export again without --count-only"));
+        return Err(scanner.parse_error("the file has only a count and no keys; export again without --count-only"));
     }
-    about.is_partial =
+    info.is_partial =
         outer.get("more") == Some(&Value::Bool(true)) || integer(outer.get("count")) > Some(listed);
-    about.prefix = either(&outer, PREFIX).ok().flatten().unwrap_or_default();
-    about.revision = outer.get("revision").and_then(Value::as_i64);
-    Ok(about)
+    info.prefix = either(&outer, PREFIX).ok().flatten().unwrap_or_default();
+    info.revision = outer.get("revision").and_then(Value::as_i64);
+    Ok(info)
 }
 
-fn entry(fields: &Fields, format: Format, line: u64, about: &mut About) -> Result<Entry, String> {
+fn entry(fields: &Fields, format: Format, line: u64, info: &mut FileInfo) -> Result<Entry, String> {
     let known: &[&str] = match format {
         Format::Cairn => &["key", "value", "lease", "key_base64", "value_base64"],
         Format::Etcdctl => &["key", "value", "lease", "create_revision", "mod_revision", "version"],
@@ -210,7 +209,7 @@ fn entry(fields: &Fields, format: Format, line: u64, about: &mut About) -> Resul
         Format::Consul if is_null => (text(fields, "key")?, Some(Bytes::new())),
         Format::Consul => (text(fields, "key")?, decoded(fields, "value")?),
     };
-    about.has_values |= value.is_some();
+    info.has_values |= value.is_some();
     let key = key.filter(|key| !key.is_empty()).ok_or("this entry has no key")?;
     let value = value.or((format == Format::Etcdctl).then(Bytes::new)).ok_or("this entry has no value")?;
     let lease = match (fields.get("lease"), format) {
@@ -222,14 +221,14 @@ fn entry(fields: &Fields, format: Format, line: u64, about: &mut About) -> Resul
     let is_lock = lease != 0 && names_lease(&key, lease)
         || fields.get("session").and_then(Value::as_str).is_some_and(|session| !session.is_empty())
         || flags
-            .is_some_and(|flags| flags != 0 && CONSUL_LOCKS.iter().any(|exact| stands_for(flags, *exact)));
+            .is_some_and(|flags| flags != 0 && CONSUL_LOCKS.iter().any(|exact| is_rounded_from(flags, *exact)));
     if flags != Some(0) && !is_lock {
-        about.notes.insert("Consul's flags are not imported");
+        info.notes.insert("Consul's flags are not imported");
     }
     Ok(Entry { key, value, lease, is_lock, line })
 }
 
-/// A field that is 0 if it is absent. The JSON gateway quotes long numbers, and some tools give them an exponent.
+/// Reads an integer field, which is 0 if it is absent. The JSON gateway quotes long numbers, and some tools give them an exponent.
 fn integer(field: Option<&Value>) -> Option<i128> {
     match field {
         None | Some(Value::Null) => Some(0),
@@ -238,17 +237,17 @@ fn integer(field: Option<&Value>) -> Option<i128> {
     }
 }
 
-/// Whether a number of a file is `exact`, or what a tool such as jq leaves of it: a float, printed with 14 digits or more.
-fn stands_for(found: i128, exact: i128) -> bool {
+/// Whether the number `found` in a file equals `exact`, or is `exact` as rounded by a tool such as jq, which prints a float with 14 digits or more.
+fn is_rounded_from(found: i128, exact: i128) -> bool {
     let may_be_rounded = found % 10 == 0 || found as f64 as i128 == found;
     found == exact || may_be_rounded && found.abs_diff(exact) <= exact.unsigned_abs() / 10_u128.pow(13)
 }
 
-/// Whether this is the key of a lock with this lease, which may be rounded.
+/// Whether `key` is the key of a lock whose name ends with this lease ID. The ID in the file may be rounded.
 fn names_lease(key: &[u8], lease: i64) -> bool {
     let name = key.rsplit(|byte| *byte == b'/').next().and_then(|name| str::from_utf8(name).ok());
     let named = name.and_then(|name| i64::from_str_radix(name, 16).ok());
-    named.is_some_and(|named| stands_for(lease.into(), named.into()) && api::undo::is_lock(key, named))
+    named.is_some_and(|named| is_rounded_from(lease.into(), named.into()) && api::undo::is_lock(key, named))
 }
 
 fn string<'a>(fields: &'a Fields, name: &str) -> Result<Option<&'a str>, String> {
@@ -288,7 +287,7 @@ mod tests {
     use crate::base::output::Printer;
     use crate::commands::keys::export;
 
-    fn entries(mut file: &[u8]) -> Result<Vec<Entry>, Flaw> {
+    fn entries(mut file: &[u8]) -> Result<Vec<Entry>, ParseError> {
         let mut all = Vec::new();
         read(&mut file, &mut |entry| {
             all.push(entry);
@@ -334,14 +333,14 @@ mod tests {
         assert!(entries(&[bytes(&file), vec![b' ']].concat()).is_err(), "half a unit at the end");
         for at in 1..=file.len() {
             for surrogate in [0xd800, 0xdc00] {
-                let flaw = entries(&bytes(&[&file[..at], &[surrogate], &file[at..]].concat())).unwrap_err();
-                assert_eq!(flaw.line, file[..at].split(|unit| *unit == 10).count() as u64, "{at}: {flaw:?}");
+                let parse_error = entries(&bytes(&[&file[..at], &[surrogate], &file[at..]].concat())).unwrap_err();
+                assert_eq!(parse_error.line, file[..at].split(|unit| *unit == 10).count() as u64, "{at}: {parse_error:?}");
             }
         }
     }
 
     #[test]
-    fn each_format_is_read_whole_or_not_at_all() {
+    fn each_format_is_parsed_and_truncated_files_are_refused() {
         for (file, lease) in [
             (r#"{"keys": [{"value": "test", "key": "abcd", "lease": "10"}], "revision": 7}"#, 16),
             (
@@ -368,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_partial_if_it_says_that_there_are_more_keys() {
+    fn the_fields_more_and_count_mark_a_partial_file() {
         for keys in 0..3 {
             let list = vec![r#"{"key":"YQ==","value":"YQ=="}"#; keys].join(",");
             for (count, more) in (0..4).flat_map(|count| [(count, false), (count, true)]) {
@@ -376,15 +375,15 @@ mod tests {
                     format!(r#"{{"kvs":[{list}],"more":{more},"count":{count}}}"#),
                     format!(r#"{{"count":"{count}","more":{more},"kvs":[{list}]}}"#),
                 ] {
-                    let about = read(&mut file.as_bytes(), &mut |_| Ok(())).unwrap();
-                    assert_eq!(about.is_partial, more || count > keys, "{file}");
+                    let info = read(&mut file.as_bytes(), &mut |_| Ok(())).unwrap();
+                    assert_eq!(info.is_partial, more || count > keys, "{file}");
                 }
             }
         }
     }
 
     #[test]
-    fn a_list_that_could_mean_something_else_is_refused() {
+    fn an_ambiguous_list_is_refused() {
         for (key, value) in [("/port", "8080"), ("/mode", "on"), ("L2E=", "b24=")] {
             let entry = format!(r#"{{"key": "{key}", "value": "{value}"}}"#);
             assert!(entries(format!("[{entry}]").as_bytes()).unwrap_err().why.ends_with(AMBIGUOUS));
@@ -416,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flaw_has_its_line() {
+    fn a_parse_error_has_its_line_number() {
         for (entry, line, why) in [
             (&br#"{"key": "b", "value": 5},"#[..], 4, "must be a string"),
             (br#"{"key": "b", "vaule": ""},"#, 4, "unknown field \"vaule\""),
@@ -433,8 +432,8 @@ mod tests {
         ] {
             let head = b"{\"keys\": [\n{\"key\": \"a\",\n\"value\": \"\"},\n";
             let file = [&head[..], entry, b"\n{\"key\": \"c\", \"value\": \"\"}]}"].concat();
-            let flaw = entries(&file).unwrap_err();
-            assert!(flaw.line == line && flaw.why.contains(why), "{why}: {flaw:?}");
+            let parse_error = entries(&file).unwrap_err();
+            assert!(parse_error.line == line && parse_error.why.contains(why), "{why}: {parse_error:?}");
         }
     }
 }

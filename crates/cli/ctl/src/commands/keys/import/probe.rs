@@ -1,4 +1,4 @@
-//! The requests of an import that change nothing. None depends on a permission for the keys between those of the file.
+//! The requests of an import that change nothing: reads of the current keys, and checks of permissions and sizes. They all work without a permission for the keys that lie between the file's keys.
 
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::response_op::Response;
@@ -17,11 +17,11 @@ use crate::writing::write::{self, operation};
 /// The requests that are in flight at once.
 const CONCURRENT: usize = 8;
 
-/// What a key of the file is in the cluster. Its value is not kept, since it can be much longer than that in the file.
+/// The state in the cluster of a key in the file. The value is not kept, since it can be much longer than the value in the file.
 #[derive(Clone, Copy)]
 pub(super) struct Found {
     pub(super) has_same_value: bool,
-    /// The bytes of its key and value.
+    /// The size of the key and its value, in bytes.
     pub(super) size: usize,
     pub(super) mod_revision: i64,
     pub(super) lease: i64,
@@ -37,7 +37,7 @@ pub(super) struct Probe<'a> {
 }
 
 impl Probe<'_> {
-    /// What these keys are now.
+    /// Reads the current state of these keys.
     pub(super) async fn read(&self, entries: &[Entry]) -> Result<Vec<Option<Found>>, Failure> {
         if self.may_read_all && self.is_vacant(entries).await {
             return Ok(vec![None; entries.len()]);
@@ -67,7 +67,7 @@ impl Probe<'_> {
         let Some((least, greatest)) = keys().min().zip(keys().max()) else { return true };
         let (key, range_end) = (least.clone(), [greatest, &b"\0"[..]].concat().into());
         let count = RangeRequest { key, range_end, count_only: true, ..Default::default() };
-        self.cluster.ask(count).await.is_ok_and(|range| range.count == 0)
+        self.cluster.send(count).await.is_ok_and(|range| range.count == 0)
     }
 
     /// Fails unless the user may write these keys.
@@ -82,7 +82,7 @@ impl Probe<'_> {
 
     /// Fails unless the members accept a request as large as the one that writes this key.
     pub(super) async fn check_size(&self, entry: &Entry, real: TxnRequest) -> Result<(), Failure> {
-        // The same operations, with a read that is as long as the comparison.
+        // The test request has the real operations, but never runs the write. A second read replaces the comparison, so that the size stays the same.
         let request = |_: &[Entry]| TxnRequest {
             success: vec![real.failure.clone(); 2].concat(),
             ..never_run(real.success.clone())
@@ -151,7 +151,7 @@ fn found(entry: &Entry, response: ResponseOp) -> Option<Found> {
     })
 }
 
-/// Members check both branches of a transaction. One without comparisons always succeeds.
+/// Builds a transaction whose operations the members check, but never run. Members check both branches, and a transaction without comparisons always takes the success branch.
 fn never_run(failure: Vec<RequestOp>) -> TxnRequest {
     TxnRequest { failure, ..TxnRequest::default() }
 }

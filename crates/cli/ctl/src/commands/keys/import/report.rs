@@ -2,10 +2,10 @@
 
 use super::Decision;
 use crate::base::output::Printer;
-use crate::base::sheet;
+use crate::base::human;
 use crate::writing::plan::Action;
 
-/// Why a key is not written although it was asked for, and what to do about it.
+/// The actions that skip a key of the file, each with its reason and the advice.
 const SHORTFALLS: [(Action, &str, &str); 4] = [
     (
         Action::Expired,
@@ -37,7 +37,7 @@ pub(super) fn line(key: &[u8], action: Action, is_json: bool, out: &mut Printer)
         return out.text("}").end_line();
     }
     write!(out, "{verb:<9}  ");
-    sheet::print_key(key, out);
+    human::print_key(key, out);
     reason.inspect(|why| write!(out, "  ({why})"));
     out.end_line();
 }
@@ -48,16 +48,16 @@ pub(super) fn count(decisions: &[Decision], action: Action) -> usize {
 
 pub(super) fn summary(decisions: &[Decision], is_written: bool) -> String {
     let [created, changed, same] = [Action::PutBack, Action::Change, Action::AlreadyDone]
-        .map(|action| sheet::number(count(decisions, action) as i64));
+        .map(|action| human::number(count(decisions, action) as i64));
     let mood = if is_written { "" } else { "would be " };
     format!("{created} {mood}created, {changed} {mood}changed, {same} unchanged.\n")
 }
 
-/// The keys that are not imported; none if there are none.
+/// Describes the keys that are not imported. Returns `None` if there are none.
 pub(super) fn shortfall(decisions: &[Decision]) -> Option<String> {
     let part = |(action, why, advice): (Action, &str, &str)| match count(decisions, action) {
         0 => None,
-        keys => Some(format!("{} {why} ({advice})", sheet::count(keys, "key", "keys"))),
+        keys => Some(format!("{} {why} ({advice})", human::count(keys, "key", "keys"))),
     };
     let parts: Vec<String> = SHORTFALLS.into_iter().filter_map(part).collect();
     (!parts.is_empty()).then(|| parts.join("; "))

@@ -1,4 +1,4 @@
-//! The command that undoes an import, and nothing that other clients wrote meanwhile.
+//! Builds the command that undoes an import, without undoing what other clients wrote meanwhile.
 
 use api::cairnpb::{DiffRequest, Difference};
 use api::undo::PlanSum;
@@ -8,8 +8,8 @@ use change_log::undo::{Command, Extent, Keys};
 use crate::base::client::Error;
 use crate::base::shell;
 use crate::connection::cluster::Cluster;
-use crate::connection::link::is_unknown_call;
-use crate::connection::{differences, landmark};
+use crate::connection::link::is_unknown_rpc;
+use crate::connection::{differences, fingerprint};
 use crate::writing::plan::Step;
 use crate::writing::revisions::Revisions;
 
@@ -17,7 +17,7 @@ use crate::writing::revisions::Revisions;
 #[derive(Default)]
 pub(super) struct Reverse {
     revisions: Revisions,
-    /// The deepest folder that has all keys.
+    /// The deepest folder that contains all written keys.
     folder: Option<Bytes>,
     has_leases: bool,
 }
@@ -29,7 +29,7 @@ impl Reverse {
         for step in steps.iter().filter(|step| step.action.writes()) {
             self.has_leases |= step.loses_lease || step.wanted.as_ref().is_some_and(|pair| pair.lease != 0);
             let folder = self.folder.get_or_insert_with(|| step.key.clone());
-            // No argument of a command can have a NUL.
+            // The folder becomes an argument of a command, so it must not contain a NUL byte.
             let fits = |folder: &[u8]| {
                 folder.ends_with(b"/") && step.key.starts_with(folder) && !folder.contains(&0)
             };
@@ -39,21 +39,21 @@ impl Reverse {
         }
     }
 
-    /// The line with the command; empty if nothing was written.
+    /// Returns the line with the undo command, or an empty string if nothing was written.
     pub(super) async fn text(mut self, cluster: &Cluster) -> String {
         let Some(span) = self.revisions.span() else { return String::new() };
         let prefix = self.folder.clone().unwrap_or_default();
         let to = span.start() - 1;
         let seen = *span.end();
         let sum = checksum(cluster, &prefix, seen, to).await;
-        if sum.as_ref().is_err_and(is_unknown_call) {
+        if sum.as_ref().is_err_and(is_unknown_rpc) {
             let export = format!("cairn export --at {to} {} -- {}", cluster.flags, shell::word(&prefix));
             return format!(
                 "The member runs etcd, which does not support `cairn undo`. To see the values from before \
                  the import: {export}\n"
             );
         }
-        // Revisions that changed nothing in the folder only make the command longer.
+        // Revisions that changed nothing in the folder are added to the set, which keeps `--only` short.
         for gap in self.revisions.gaps(span.clone()).into_iter().filter(|_| sum.is_ok()) {
             let changes = checksum(cluster, &prefix, gap.start() - 1, *gap.end()).await;
             if changes.is_ok_and(|changes| changes == PlanSum::default()) {
@@ -63,7 +63,7 @@ impl Reverse {
         let has_gaps = !self.revisions.gaps(span).is_empty();
         let mut flags = Vec::from_iter(self.revisions.flag("only").filter(|_| has_gaps));
         flags.extend(self.has_leases.then(|| "--include-leased".to_owned()));
-        // Without a checksum the command could be for another history, so it shows its plan first.
+        // Without a checksum, the command could run on a cluster with another history. It then lacks `--yes`, and shows its plan first.
         let plan = sum.ok().map(|sum| sum.value());
         let is_confirmed = plan.is_some() && !tty::stdout().is_terminal();
         let (keys, extent) = (Keys::Prefix(prefix.to_vec()), Extent::Changes { to, seen, plan });
@@ -83,7 +83,7 @@ async fn checksum(
     let request = DiffRequest { key, range_end, from_revision, to_revision, keys_only: false };
     let mut sum = PlanSum::default();
     let add = |part: Vec<Difference>| {
-        part.iter().for_each(|difference| landmark::add_difference(&mut sum, difference));
+        part.iter().for_each(|difference| fingerprint::add_difference(&mut sum, difference));
         Ok::<(), ()>(())
     };
     let _ = differences::read(&cluster.link(), request, add).await?;

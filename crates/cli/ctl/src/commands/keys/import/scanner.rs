@@ -7,7 +7,7 @@ use serde_json::Value;
 
 /// The bytes that are read at once.
 const CHUNK: u64 = 64 << 10;
-/// A longer item has lost its closing bracket.
+/// The most bytes in one item. A longer item is assumed to lack its closing bracket.
 const LONGEST: usize = 64 << 20;
 
 const ZERO_BYTE: &str =
@@ -15,14 +15,14 @@ const ZERO_BYTE: &str =
 
 /// What is wrong with a file, and where.
 #[derive(Debug)]
-pub(super) struct Flaw {
+pub(super) struct ParseError {
     pub(super) line: u64,
     pub(super) why: String,
 }
 
 pub(super) struct Scanner<'a> {
     input: &'a mut dyn Read,
-    /// None after the end of the input, or after its first invalid byte.
+    /// The decoder for the input. It is `None` after the end of the input, or after the first invalid byte.
     decoder: Option<Decoder>,
     /// The current chunk, in UTF-8.
     text: Vec<u8>,
@@ -38,18 +38,18 @@ impl<'a> Scanner<'a> {
         Scanner { input, decoder, text: Vec::new(), at: 0, item: Vec::new(), line: 1 }
     }
 
-    pub(super) fn flaw(&self, why: impl Into<String>) -> Flaw {
-        Flaw { line: self.line, why: why.into() }
+    pub(super) fn parse_error(&self, why: impl Into<String>) -> ParseError {
+        ParseError { line: self.line, why: why.into() }
     }
 
-    fn read(&mut self, most: u64) -> Result<Vec<u8>, Flaw> {
-        let mut bytes = Vec::with_capacity(most as usize);
-        let result: io::Result<usize> = Read::take(&mut *self.input, most).read_to_end(&mut bytes);
-        result.map(|_| bytes).map_err(|error| self.flaw(go_compat::system_words(&error)))
+    fn read(&mut self, limit: u64) -> Result<Vec<u8>, ParseError> {
+        let mut bytes = Vec::with_capacity(limit as usize);
+        let result: io::Result<usize> = Read::take(&mut *self.input, limit).read_to_end(&mut bytes);
+        result.map(|_| bytes).map_err(|error| self.parse_error(go_compat::system_words(&error)))
     }
 
-    /// Reads the next chunk if this one is used up. False at the end of the file.
-    fn fill(&mut self) -> Result<bool, Flaw> {
+    /// Reads the next chunk if the current one is used up. Returns false at the end of the file.
+    fn fill(&mut self) -> Result<bool, ParseError> {
         while self.at == self.text.len()
             && let Some(mut decoder) = self.decoder.take()
         {
@@ -62,7 +62,7 @@ impl<'a> Scanner<'a> {
             self.at = 0;
             match result {
                 DecoderResult::InputEmpty => self.decoder = (!bytes.is_empty()).then_some(decoder),
-                // The text ends with a byte that is not UTF-8, which is reported with its line.
+                // The input is invalid here. A byte that is not UTF-8 is appended, so that the parser reports the error with its line.
                 DecoderResult::Malformed(..) => self.text.push(0xff),
                 DecoderResult::OutputFull => unreachable!("the text has room for the whole chunk"),
             }
@@ -71,13 +71,13 @@ impl<'a> Scanner<'a> {
     }
 
     /// Skips white space, and returns the byte after it.
-    pub(super) fn peek(&mut self) -> Result<Option<u8>, Flaw> {
+    pub(super) fn peek(&mut self) -> Result<Option<u8>, ParseError> {
         while self.fill()? {
             match self.text[self.at] {
                 b'\n' => self.line += 1,
                 b' ' | b'\t' | b'\r' => {}
-                b'/' | b'#' => return Err(self.flaw("JSON allows no comments; remove the comment")),
-                0 => return Err(self.flaw(ZERO_BYTE)),
+                b'/' | b'#' => return Err(self.parse_error("JSON allows no comments; remove the comment")),
+                0 => return Err(self.parse_error(ZERO_BYTE)),
                 byte => return Ok(Some(byte)),
             }
             self.at += 1;
@@ -85,22 +85,22 @@ impl<'a> Scanner<'a> {
         Ok(None)
     }
 
-    fn accept(&mut self, byte: u8) -> Result<bool, Flaw> {
+    fn accept(&mut self, byte: u8) -> Result<bool, ParseError> {
         let is_next = self.peek()? == Some(byte);
         self.at += usize::from(is_next);
         Ok(is_next)
     }
 
-    pub(super) fn require(&mut self, byte: u8) -> Result<(), Flaw> {
+    pub(super) fn require(&mut self, byte: u8) -> Result<(), ParseError> {
         if self.accept(byte)? {
             return Ok(());
         }
         Err(match self.peek()? {
-            Some(_) => self.flaw(format!(
+            Some(_) => self.parse_error(format!(
                 "invalid JSON: `{}` is missing before the text on this line",
                 char::from(byte)
             )),
-            None => self.flaw("the file ends too early"),
+            None => self.parse_error("the file ends too early"),
         })
     }
 
@@ -108,8 +108,8 @@ impl<'a> Scanner<'a> {
     pub(super) fn list(
         &mut self,
         [open, close]: [u8; 2],
-        mut item: impl FnMut(&mut Self) -> Result<(), Flaw>,
-    ) -> Result<(), Flaw> {
+        mut item: impl FnMut(&mut Self) -> Result<(), ParseError>,
+    ) -> Result<(), ParseError> {
         self.require(open)?;
         while !self.accept(close)? {
             item(self)?;
@@ -121,7 +121,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Parses the next value.
-    pub(super) fn value(&mut self) -> Result<Value, Flaw> {
+    pub(super) fn value(&mut self) -> Result<Value, ParseError> {
         self.peek()?;
         let mut extent = Extent::default();
         let mut bytes = std::mem::take(&mut self.item);
@@ -134,7 +134,7 @@ impl<'a> Scanner<'a> {
         }
         let text = std::str::from_utf8(&bytes).map_err(|error| {
             let lines = bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
-            Flaw {
+            ParseError {
                 line: self.line + lines as u64 - 1,
                 why: "the text is neither UTF-8 nor UTF-16; convert the file to UTF-8".to_owned(),
             }
@@ -147,24 +147,24 @@ impl<'a> Scanner<'a> {
                 true => "a value is missing",
                 false => message.split(" at line ").next().unwrap_or_default(),
             };
-            Flaw { line: self.line + error.line().saturating_sub(1) as u64, why: why.to_owned() }
+            ParseError { line: self.line + error.line().saturating_sub(1) as u64, why: why.to_owned() }
         })?;
         if value.as_object().is_some_and(|fields| fields.len() < extent.fields) {
-            return Err(self.flaw("this entry has the same field twice"));
+            return Err(self.parse_error("this entry has the same field twice"));
         }
         (self.line, self.item) = (self.line + extent.lines, bytes);
         Ok(value)
     }
 }
 
-/// Finds the end of a value.
+/// The state of the search for the end of a JSON value.
 #[derive(Default)]
 struct Extent {
     depth: usize,
     is_in_string: bool,
     is_escaped: bool,
     is_complete: bool,
-    /// The fields of the outermost object.
+    /// The number of fields in the outermost object.
     fields: usize,
     lines: u64,
 }

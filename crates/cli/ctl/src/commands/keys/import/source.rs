@@ -1,7 +1,6 @@
-//! The checked keys of a file, under their new names.
+//! The keys of an import file, after they are checked and renamed by `--to-prefix`.
 //!
-//! They are copied to a temporary file without a name. So memory does not grow with the values, standard input can be read
-//! repeatedly, and an edit after the plan was shown changes nothing.
+//! The keys are copied to an unnamed temporary file. So memory does not grow with the values, standard input can be read repeatedly, and an edit of the file after the plan was shown changes nothing.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -13,14 +12,14 @@ use go_compat::flags::Flags;
 use go_compat::text;
 use tempfile::SpooledTempFile;
 
-use super::formats::{self, About, Entry};
+use super::formats::{self, FileInfo, Entry};
 use crate::base::failure::Failure;
-use crate::base::sheet;
+use crate::base::human;
 use crate::commands::keys::meter::Meter;
 
-/// A smaller copy stays in memory, and needs no writable folder.
+/// A copy below this size stays in memory, and needs no writable directory.
 const IN_MEMORY: usize = 16 << 20;
-/// A part ends at so many keys or bytes. The keys are a multiple of those in a request.
+/// The most keys and bytes in a part, which is what is processed at a time. The number of keys is a multiple of the 127 in a default request.
 const PART_KEYS: usize = 32 * 127;
 const PART_BYTES: u64 = 4 << 20;
 /// The bytes of the copy that are written or read at once, and that share an allocation.
@@ -29,7 +28,7 @@ const BLOCK: usize = 64 << 10;
 pub(super) struct Source {
     name: String,
     copy: RefCell<SpooledTempFile>,
-    pub(super) about: About,
+    pub(super) info: FileInfo,
     pub(super) count: usize,
     /// The prefix that is replaced, and its replacement.
     moved: Option<(Bytes, Bytes)>,
@@ -55,10 +54,10 @@ fn ends_in_name(prefix: &[u8]) -> bool {
     prefix.last().is_some_and(|last| !last.is_ascii_punctuation())
 }
 
-/// The name of a key that is `from` and `rest`, with `to` in place of `from`. One separator stands between the two parts.
+/// The new name of the key that consists of `from` and `rest`, with `to` instead of `from`. Exactly one separator is put between the two parts.
 fn moved_key(from: &[u8], to: &[u8], rest: &[u8]) -> Vec<u8> {
     match rest.first().filter(is_separator) {
-        // Consul's keys begin with a name.
+        // Consul's keys have no leading slash, so one is inserted after the new prefix.
         None if from.is_empty() && ends_in_name(to) => [to, b"/", rest].concat(),
         // `/staging/` in place of `/prod` would double the slash.
         Some(first) if to.last() == Some(first) && from.last() != Some(first) => [to, &rest[1..]].concat(),
@@ -66,14 +65,14 @@ fn moved_key(from: &[u8], to: &[u8], rest: &[u8]) -> Vec<u8> {
     }
 }
 
-/// The lines of two keys that have the same hashes.
+/// Finds two keys that have the same pair of hashes, and returns their line numbers.
 fn duplicate(hashes_and_lines: &mut [(u64, u64, u64)]) -> Option<(u64, u64)> {
     hashes_and_lines.sort_unstable();
     let mut pairs = hashes_and_lines.windows(2);
     pairs.find(|pair| (pair[0].0, pair[0].1) == (pair[1].0, pair[1].1)).map(|pair| (pair[0].2, pair[1].2))
 }
 
-/// The new prefix of a move. `/staging` in place of `/prod/` means a folder too, and `staging` in place of `prod:` means `staging:`.
+/// Gives the new prefix `to` the separator that `from` ends with. `/staging` in place of `/prod/` means `/staging/`, and `staging` in place of `prod:` means `staging:`.
 fn with_separator(from: &[u8], to: Bytes) -> Bytes {
     match from.last().filter(is_separator) {
         Some(last) if ends_in_name(&to) => [&to[..], &[*last]].concat().into(),
@@ -94,13 +93,13 @@ impl Source {
         };
         let mut copy = BufWriter::with_capacity(BLOCK, SpooledTempFile::new(IN_MEMORY));
         let mut meter = Meter::new("Reading");
-        // Two hashes stand for a key, which can be long.
+        // To find duplicates, each key is represented by two hashes, because keys can be long.
         let hashers = [RandomState::new(), RandomState::new()];
         let hashed = |key: &Bytes, line| (hashers[0].hash_one(key), hashers[1].hash_one(key), line);
         let mut seen: Vec<(u64, u64, u64)> = Vec::new();
-        // What all keys begin with.
+        // The longest prefix that all keys share.
         let mut common: Option<Vec<u8>> = None;
-        let about = formats::read(&mut *input, &mut |Entry { key, value, lease, is_lock, line }| {
+        let info = formats::read(&mut *input, &mut |Entry { key, value, lease, is_lock, line }| {
             let common = common.get_or_insert_with(|| key.to_vec());
             common.truncate(common.iter().zip(&key).take_while(|(one, other)| one == other).count());
             seen.push(hashed(&key, line));
@@ -110,13 +109,13 @@ impl Source {
             let record = [head.as_flattened(), &key[..], &value[..]];
             record.into_iter().try_for_each(|bytes| copy.write_all(bytes)).map_err(|error| no_copy(&error))
         });
-        let about = about.map_err(|flaw| refusal(name, flaw.line, &flaw.why))?;
-        if about.is_partial && !flags.is_set("partial") {
+        let info = info.map_err(|parse_error| refusal(name, parse_error.line, &parse_error.why))?;
+        if info.is_partial && !flags.is_set("partial") {
             return Err(Failure::from(format!(
                 "nothing was written: {name} is incomplete: it has {}, but its field \"more\" or \"count\" \
                  shows that the range has more. Export it again without a limit or a filter, or add --partial \
                  to import only these keys",
-                sheet::count(seen.len(), "key", "keys")
+                human::count(seen.len(), "key", "keys")
             )));
         }
         if let Some((first, second)) = duplicate(&mut seen) {
@@ -125,13 +124,13 @@ impl Source {
         drop(meter);
         let from = match flags.is_given("from-prefix") {
             true => text::bytes(flags.text("from-prefix")),
-            false => about.prefix.clone(),
+            false => info.prefix.clone(),
         };
         let common = common.unwrap_or_default();
         let to = with_separator(&from, to);
         let is_folder = common.get(from.len()) == Some(&b'/');
         if !from.is_empty() && !to.is_empty() && !is_folder && from.ends_with(b"/") != to.ends_with(b"/") {
-            let [from, to] = [&from, &to].map(|prefix| sheet::key(prefix));
+            let [from, to] = [&from, &to].map(|prefix| human::key(prefix));
             eprintln!(
                 "Note: the prefix {to} replaces {from}, and only one of them ends with a slash. Check the \
                  resulting key names."
@@ -141,16 +140,16 @@ impl Source {
             eprintln!(
                 "Note: {} is put before each whole key. To replace a prefix of the keys instead, add \
                  --from-prefix.",
-                sheet::key(&to)
+                human::key(&to)
             );
         }
-        about.notes.iter().for_each(|note| eprintln!("Note: {note}."));
+        info.notes.iter().for_each(|note| eprintln!("Note: {note}."));
         let copy = RefCell::new(copy.into_inner().map_err(|error| no_copy(error.error()))?);
-        // Keys that go on differently after the old prefix can get the same name, as `a` and `/a` do.
+        // Two keys that differ only in a separator after the old prefix, as `a` and `/a` do, can get the same new name.
         let keeps_separator = from.last().filter(is_separator).is_some_and(|last| to.last() == Some(last));
         let can_collide = common.len() <= from.len() && !keeps_separator;
         let moved = (!to.is_empty()).then_some((from, to));
-        let source = Source { name: name.to_owned(), copy, about, count: seen.len(), moved };
+        let source = Source { name: name.to_owned(), copy, info, count: seen.len(), moved };
         if can_collide && source.moved.is_some() {
             seen.clear();
             for part in source.parts() {
@@ -167,14 +166,14 @@ impl Source {
         Ok(source)
     }
 
-    /// Whether a key of this revision was written after the export, supposing that the file is from the same cluster.
+    /// Whether the export is older than `revision`, supposing that the file is from the same cluster. False if the keys are renamed.
     pub(super) fn predates(&self, revision: i64) -> bool {
-        self.moved.is_none() && self.about.revision.is_some_and(|exported| exported < revision)
+        self.moved.is_none() && self.info.revision.is_some_and(|exported| exported < revision)
     }
 
     /// The failure for a key that cannot be imported.
     pub(super) fn refusal(&self, entry: &Entry, why: &str) -> Failure {
-        refusal(&self.name, entry.line, &format!("{} {why}", sheet::key(&entry.key)))
+        refusal(&self.name, entry.line, &format!("{} {why}", human::key(&entry.key)))
     }
 
     /// All keys in the order of the file, some at a time.
@@ -188,12 +187,12 @@ impl Source {
         })
     }
 
-    fn part(&self, offset: &mut u64, most: usize) -> Result<Vec<Entry>, Failure> {
+    fn part(&self, offset: &mut u64, limit: usize) -> Result<Vec<Entry>, Failure> {
         let mut copy = self.copy.borrow_mut();
         let end = copy.seek(SeekFrom::Start(*offset))? + PART_BYTES;
         let mut copy = BufReader::with_capacity(BLOCK, &mut *copy);
-        let (mut part, mut block) = (Vec::with_capacity(most), BytesMut::with_capacity(BLOCK));
-        while part.len() < most && *offset < end {
+        let (mut part, mut block) = (Vec::with_capacity(limit), BytesMut::with_capacity(BLOCK));
+        while part.len() < limit && *offset < end {
             let mut head = [[0_u8; 8]; 5];
             copy.read_exact(head.as_flattened_mut())?;
             let [key_length, value_length, lease, lock, line] = head.map(u64::from_le_bytes);
@@ -215,7 +214,7 @@ impl Source {
     fn renamed(&self, entry: Entry) -> Result<Entry, Failure> {
         let Some((from, to)) = &self.moved else { return Ok(entry) };
         let Some(rest) = entry.key.strip_prefix(&from[..]) else {
-            let why = format!("does not begin with {}, which --to-prefix replaces", sheet::key(from));
+            let why = format!("does not begin with {}, which --to-prefix replaces", human::key(from));
             return Err(self.refusal(&entry, &why));
         };
         Ok(Entry { key: moved_key(from, to, rest).into(), ..entry })

@@ -113,7 +113,7 @@ fn generated(below: &mut impl FnMut(usize) -> usize) -> (State, ChangeTenantRequ
 }
 
 #[test]
-fn an_interrupted_command_gives_no_more_access_and_its_repetition_ends_the_same() {
+fn an_interrupted_command_grants_no_extra_access_and_can_resume() {
     testkit::seeds::each(0..200, |seed| {
         let mut random = testkit::Random::new(seed);
         let mut interruptions = 0;
@@ -142,7 +142,7 @@ fn an_interrupted_command_gives_no_more_access_and_its_repetition_ends_the_same(
 }
 
 #[test]
-fn any_command_after_interrupted_moves_leaves_the_role_only_the_saved_prefix() {
+fn a_later_command_cleans_up_interrupted_moves() {
     testkit::seeds::each(0..200, |seed| {
         let mut random = testkit::Random::new(seed);
         let mut abandoned = 0;
@@ -176,7 +176,7 @@ fn any_command_after_interrupted_moves_leaves_the_role_only_the_saved_prefix() {
 }
 
 #[test]
-fn no_order_of_commands_gives_a_user_a_tenant_that_is_not_behind_a_slash() {
+fn tenant_prefixes_nest_only_at_a_slash() {
     let set = |tenants: &Tenants, name: &str, prefix| {
         Change::new(tenants, request(name, Some(prefix), Some(name))).map(|change| tenants.with(change.after))
     };

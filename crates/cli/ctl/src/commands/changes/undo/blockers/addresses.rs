@@ -1,0 +1,72 @@
+//! Finds the restored Services whose cluster IP or node port has since been given to another Service. Kubernetes never repairs such a conflict.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use kubernetes::{is_encrypted, service_addresses};
+
+use super::{Object, Blockers, Undo, scan};
+use crate::base::failure::Failure;
+use crate::base::human;
+use crate::writing::plan::Action;
+
+const TAKEN: &str =
+    "Delete the other Service first, or skip this Service with --exclude and create it with a new address.";
+const HIDDEN: &str = "Skip this Service with --exclude and create it again. Or add --force, and check for \
+                      duplicate addresses in `kubectl get services -A`.";
+
+pub(super) async fn find(
+    undo: &Undo<'_>,
+    objects: &[Object<'_>],
+    found: &mut Blockers,
+) -> Result<(), Failure> {
+    let mut by_folder: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for object in objects.iter().filter(|one| one.path.is_one_of(&["services"])) {
+        by_folder.entry(object.path.folder()).or_default().push(object);
+    }
+    if by_folder.is_empty() {
+        return Ok(());
+    }
+    // Services that the undo returns to the wanted state are not compared, because they had no conflict in that state.
+    let undone = undo.steps.iter().filter(|step| step.action.writes() || step.action == Action::AlreadyDone);
+    let undone: BTreeSet<&Bytes> = undone.map(|step| &step.key).collect();
+    for (folder, services) in by_folder {
+        let mut holders = BTreeMap::new();
+        let mut later = None;
+        let mut later_encrypted = None;
+        scan(undo.cluster, &folder, |other| {
+            if !undone.contains(&other.key) {
+                let name = human::key(&other.key);
+                holders.extend(service_addresses(&other.value).into_iter().map(|one| (one, name.clone())));
+                if undo.may_be_later(other.mod_revision, undo.to) {
+                    if is_encrypted(&other.value) {
+                        later_encrypted = Some(name.clone());
+                    }
+                    later = Some(name);
+                }
+            }
+            true
+        })
+        .await?;
+        for Object { wanted, .. } in services {
+            for address in service_addresses(&wanted.value) {
+                if let Some(holder) = holders.get(&address) {
+                    found.add(
+                        &wanted.key,
+                        format!("its {} now belongs to {holder}", human::one_line(&address)),
+                        TAKEN,
+                    );
+                }
+            }
+            let suspect = if is_encrypted(&wanted.value) { &later } else { &later_encrypted };
+            if let Some(other) = suspect {
+                let reason = format!(
+                    "its address may now belong to a newer Service, such as {other}; encryption prevents \
+                     checking that"
+                );
+                found.add(&wanted.key, reason, HIDDEN);
+            }
+        }
+    }
+    Ok(())
+}

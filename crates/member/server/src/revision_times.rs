@@ -1,0 +1,166 @@
+//! Maintains the member's time index, which records when revisions were written, and saves it to disk for the next start. The index consists of *samples*, each of which pairs a time with the revision that was current then. `calls/times.rs` fetches missing samples from peers.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write as _};
+use std::sync::Arc;
+use std::time::Duration;
+
+use time_index::{Found, Journal, Write, time_text, unix_time};
+
+use crate::background;
+use crate::bootstrap::or_warn;
+use crate::member::Member;
+
+/// How often new samples are written. `RETRY` is the delay after a failed write.
+const INTERVAL: Duration = Duration::from_secs(1);
+const RETRY: Duration = Duration::from_secs(600);
+
+/// The file of the time index, which is open for appending.
+pub(crate) struct TimeIndexFile {
+    journal: Journal,
+    /// None until the file has been rewritten, after the start or after a failed write.
+    file: Option<File>,
+}
+
+impl TimeIndexFile {
+    /// Writes what the file lacks; see [`Journal::next_write`].
+    fn update(&mut self, member: &Member, now: Duration, running: i64) {
+        let write = self.journal.next_write(member.time_index(), now, running);
+        if let Err(error) = self.write(member, write) {
+            tracing::warn!(
+                %error,
+                "cannot save the times of revisions to disk; retrying later. If this member restarts first, \
+                 it may be unable to find the revision for a recent point in time"
+            );
+            self.file = None;
+            self.journal.rewrite_from(now.saturating_add(RETRY));
+        }
+    }
+
+    fn write(&mut self, member: &Member, write: Write) -> io::Result<()> {
+        match (write, &mut self.file) {
+            (Write::Append(bytes), Some(file)) => file.write_all(&bytes)?,
+            (Write::Append(_), None) => {}
+            (Write::Replace(bytes), file) => {
+                let dir = member.config().dir();
+                dir.replace_revision_times(&bytes)?;
+                *file = Some(OpenOptions::new().append(true).open(dir.revision_times())?);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Loads the samples that were saved before the restart. Call it before any entry is applied. `last` is the index of the last entry in the log.
+pub(crate) fn resume(member: &Member, last: u64) {
+    member.time_index().fall_behind();
+    let (dir, journal) = (member.config().dir(), Journal::new(member.cluster_id(), member.id()));
+    if let Some(bytes) = or_warn(dir.read_revision_times())
+        && !journal.restore(member.time_index(), &bytes, last)
+    {
+        or_warn::<()>(Err(datadir::Error::Damaged(dir.revision_times())));
+    }
+    *member.time_index_file.lock() = Some(TimeIndexFile { journal, file: None });
+    save(member);
+}
+
+/// Fills the gaps in this member's time index with samples from a peer.
+pub(crate) fn inherit(member: &Member, shared: &[u8]) {
+    if member.time_index().inherit(shared)
+        && let Some(open) = &mut *member.time_index_file.lock()
+    {
+        open.journal.rewrite_from(Duration::ZERO);
+        open.update(member, member.now(), unix_time());
+    }
+}
+
+/// Whether the file lacks samples. Returns false instead of waiting if another thread is writing the file.
+fn is_outdated(member: &Member) -> bool {
+    let Some(open) = member.time_index_file.try_lock() else { return false };
+    open.as_ref().is_some_and(|open| open.journal.is_due(member.time_index(), member.now()))
+}
+
+fn save(member: &Member) {
+    if let Some(open) = &mut *member.time_index_file.lock() {
+        open.update(member, member.now(), unix_time());
+    }
+}
+
+/// The revision that was current at the Unix time `time`.
+///
+/// # Errors
+/// The member has no sample for that time. The message names the nearest times that it knows.
+pub fn revision_at(member: &Member, time: i64) -> Result<Found, String> {
+    member.time_index().sample(unix_time());
+    member.time_index().at(time).map_err(|(until, since)| {
+        let known = match (until.map(time_text), since.map(time_text)) {
+            (None, None) => "it has not recorded the time of any revision yet".to_owned(),
+            (None, Some(since)) => format!("its records begin at {since}"),
+            (Some(until), None) => format!("its records end at {until}"),
+            (Some(until), Some(since)) => {
+                format!("its records have a gap from {until} to {since}, which another member may cover")
+            }
+        };
+        format!("this member does not know which revision was current at {}; {known}", time_text(time))
+    })
+}
+
+/// Takes a sample at each tick of the clock thread. On the leader, it also confirms the times up to which the index is complete.
+#[derive(Default)]
+pub(crate) struct Ticker {
+    /// A time and the commit index at that time. The time is confirmed once this member has applied that index.
+    awaited: Option<(i64, u64)>,
+}
+
+impl Ticker {
+    pub(crate) fn tick(&mut self, member: &Member) {
+        let (raft, time_index, now) = (member.raft(), member.time_index(), unix_time());
+        if raft.leader() == 0 {
+            time_index.fall_behind();
+        }
+        // The sample is taken before the confirmation, so that a leader that was paused does not confirm the time of its pause.
+        time_index.sample(now);
+        if raft.is_alone() {
+            time_index.confirm(None);
+        } else if raft.is_leader() {
+            let (time, committed) = *self.awaited.get_or_insert((now, raft.committed()));
+            if raft.applied() >= committed {
+                time_index.confirm(Some(time));
+                self.awaited = None;
+            }
+        } else {
+            self.awaited = None;
+        }
+    }
+}
+
+/// Writes the last samples when the member stops.
+pub(crate) fn finish(member: &Member) {
+    member.time_index().close(unix_time());
+    if let Some(mut open) = member.time_index_file.lock().take() {
+        open.update(member, Duration::MAX, i64::MAX);
+    }
+}
+
+/// Keeps the time index and its file complete, until the member stops.
+pub(crate) async fn monitor(member: &Arc<Member>) {
+    tokio::join!(observe(member), crate::calls::times::collect(member));
+}
+
+/// Saves new samples, and uses read rounds to find out when a follower's time index is current.
+async fn observe(member: &Arc<Member>) {
+    loop {
+        controllers::sleep_until_aligned_tick(&**member, INTERVAL).await;
+        member.time_index().sample(unix_time());
+        // Only a round trip to the leader proves to a follower that no entries are still on their way to it.
+        let follows = !member.raft().is_leader() && member.raft().leader() != 0;
+        let requested_at = unix_time();
+        if (follows || member.time_index().is_behind()) && member.linearize().await.is_ok() {
+            member.time_index().confirm((!member.raft().is_alone()).then_some(requested_at));
+            member.time_index().catch_up(unix_time());
+        }
+        if is_outdated(member) {
+            background::with_files(member, save).await;
+        }
+    }
+}

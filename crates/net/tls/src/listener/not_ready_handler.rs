@@ -1,0 +1,215 @@
+//! Reports why a process does not serve yet, on a port that is bound already.
+//!
+//! Clients that connect early must notice nothing: a refusal would fail their requests, and a
+//! handshake would make them prefer this process to one that serves. So this handler peeks at the first
+//! bytes, and hands the connections that still wait, unread, to the listener once that listens.
+//!
+//! | first bytes | gets a response |
+//! |---|---|
+//! | [`INQUIRY`], or a request for `/livez` or `/readyz` | at once |
+//! | a request for `/health` or `/metrics` | once the process has needed longer than [`PATIENCE`] |
+//! | a ClientHello, unless it offers only HTTP/2 as gRPC does | after [`PATIENCE`] too, if its handshake reveals one of these requests |
+//! | anything else | from the listener |
+//!
+//! Only the inquiry and `/livez` succeed. The other probes get the status 503 with the reason.
+
+use std::io;
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Incoming, Listener, Listening, StdStream};
+use crate::early::{HEAD, Hello, POLL, pause};
+use crate::{Socket, Stream};
+
+/// Marks the request with which Cairn's commands query why a process does not serve. It is the path of an HTTP/1 `GET`, and with TLS also among the offered ALPN protocols. The body of the response is this word, a space, and the reason.
+pub const INQUIRY: &str = "/cairn-waiting";
+
+/// How long the handler waits before it accepts connections. Most processes serve sooner, and never need it.
+const DELAY: Duration = Duration::from_millis(500);
+
+/// For how long after [`DELAY`] a request for `/health` or `/metrics` still waits for the process, as it does while etcd elects its first leader.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// The time limit of a request and its response.
+const RESPONSE_TIME: Duration = Duration::from_secs(5);
+
+/// The time limit of a handshake. Starting the listener waits for handshakes that have begun.
+const HANDSHAKE_TIME: Duration = Duration::from_secs(3);
+
+/// The most connections that the handler holds. Further ones stay in the system's backlog.
+const CAPACITY: usize = 1024;
+
+/// The thread that responds on a port until its listener starts.
+pub(super) struct NotReadyHandler {
+    /// Dropping this sender stops the thread.
+    open: Option<watch::Sender<()>>,
+    thread: Option<JoinHandle<io::Result<Vec<Incoming>>>>,
+}
+
+impl NotReadyHandler {
+    pub(super) fn open(listener: Listener, reason: fn() -> String) -> io::Result<NotReadyHandler> {
+        let (open, closed) = watch::channel(());
+        let thread = thread::Builder::new().name("lobby".to_owned()).spawn(move || {
+            thread::park_timeout(DELAY);
+            if closed.has_changed().is_err() {
+                return Ok(Vec::new());
+            }
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            runtime.block_on(async { Ok(accept_until_closed(listener.listen()?, reason, closed).await) })
+        })?;
+        Ok(NotReadyHandler { open: Some(open), thread: Some(thread) })
+    }
+
+    /// Stops the thread, and returns the connections that still wait.
+    pub(super) fn close(&mut self) -> Vec<Incoming> {
+        self.open = None;
+        let Some(thread) = self.thread.take() else { return Vec::new() };
+        thread.thread().unpark();
+        // A thread that could not start its work has accepted nothing.
+        thread.join().ok().and_then(Result::ok).unwrap_or_default()
+    }
+}
+
+/// Joins the thread, so that the port can be bound again as soon as its listener is dropped.
+impl Drop for NotReadyHandler {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+/// Accepts connections until the handler is closed, and returns those that still wait.
+async fn accept_until_closed(port: Listening, reason: fn() -> String, mut closed: watch::Receiver<()>) -> Vec<Incoming> {
+    let patient_until = Instant::now() + PATIENCE;
+    let mut held = JoinSet::new();
+    let mut waiting = Vec::new();
+    loop {
+        tokio::select! {
+            biased;
+            _ = closed.changed() => break,
+            Some(ended) = held.join_next() => waiting.extend(ended.ok().flatten()),
+            accepted = port.accept(), if held.len() < CAPACITY => match accepted {
+                Ok(incoming) => drop(held.spawn(hold(incoming, reason, patient_until, closed.clone()))),
+                // Most likely there are no file descriptors left.
+                Err(_) => sleep(POLL).await,
+            },
+        }
+    }
+    waiting.extend(held.join_all().await.into_iter().flatten());
+    waiting
+}
+
+/// Holds one connection. Returns it when the handler is closed, unless it has received a response or its client has left.
+async fn hold(
+    incoming: Incoming,
+    reason: fn() -> String,
+    patient_until: Instant,
+    mut closed: watch::Receiver<()>,
+) -> Option<Incoming> {
+    let (socket, mut acceptor) = incoming.into_tokio().ok()?;
+    if let Some(due) = while_open(&mut closed, due(&socket, patient_until)).await {
+        due.ok()?;
+        // The handshake is the port's own, so a port that requires a certificate requires it here too.
+        let (http1, handle) = (acceptor.for_http1(), socket.share().ok()?);
+        let mut stream = timeout(HANDSHAKE_TIME, http1.accept(handle)).await.ok()?.ok()?;
+        if let Some(due) = while_open(&mut closed, due_inside(&mut stream, &socket)).await {
+            due.ok()?;
+            tokio::spawn(async move {
+                let _permitted = socket;
+                timeout(RESPONSE_TIME, respond(stream, reason())).await
+            });
+            return None;
+        }
+        acceptor = acceptor.continuing(stream);
+    }
+    let (stream, permit) = match socket {
+        Socket::Tcp(stream, remote, permit) => (StdStream::Tcp(stream.into_std().ok()?, remote?), permit),
+        Socket::Unix(stream, permit) => (StdStream::Unix(stream.into_std().ok()?), permit),
+        Socket::Gated(_) => unreachable!("the lobby's listener has no gate"),
+    };
+    Some(Incoming { stream, acceptor, permit, gate: None })
+}
+
+/// The result of `work`, unless the handler is closed first.
+async fn while_open<T>(closed: &mut watch::Receiver<()>, work: impl Future<Output = T>) -> Option<T> {
+    tokio::select! {
+        biased;
+        _ = closed.changed() => None,
+        result = work => Some(result),
+    }
+}
+
+/// Completes when the connection is to get a response or a handshake, and fails when the client closes it.
+async fn due(socket: &Socket, patient_until: Instant) -> io::Result<()> {
+    let mut head = vec![0; HEAD];
+    loop {
+        let length = socket.peek_into(&mut head).await?;
+        if length == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        } else if is_due(&head[..length], Instant::now() < patient_until) {
+            return Ok(());
+        }
+        pause(socket).await?;
+    }
+}
+
+/// Like [`due`], for the request inside a TLS connection whose handshake is done. The request stays unread.
+async fn due_inside(stream: &mut Stream, socket: &Socket) -> io::Result<()> {
+    if let Stream::Tls(stream, _) = stream {
+        while !is_due(stream.fill_buf().await?, false) {
+            pause(socket).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether a connection that begins with these bytes is handled now, by the table in the module's documentation.
+fn is_due(head: &[u8], is_patient: bool) -> bool {
+    if let Some(hello) = Hello::of(head) {
+        return hello.offers(INQUIRY) || hello.is_whole && !hello.is_grpc() && !is_patient;
+    }
+    match top_of_path(head) {
+        Some(INQUIRY | "/livez" | "/readyz") => true,
+        Some("/health" | "/metrics") => !is_patient,
+        _ => false,
+    }
+}
+
+/// The first segment of the path of a `GET` or `HEAD`, with its leading slash.
+fn top_of_path(request: &[u8]) -> Option<&str> {
+    let target = request.strip_prefix(b"GET ").or_else(|| request.strip_prefix(b"HEAD "))?;
+    let end = target.iter().skip(1).position(|byte| b"/? ".contains(byte))?;
+    str::from_utf8(&target[..=end]).ok()
+}
+
+/// The response to a request that begins with this line. The bodies have the forms of a member's own.
+fn response(request: &[u8], reason: &str) -> String {
+    const UNAVAILABLE: &str = "503 Service Unavailable";
+    let quoted = serde_json::Value::from(reason);
+    let (status, body) = match top_of_path(request) {
+        Some(INQUIRY) => ("200 OK", format!("{INQUIRY} {reason}")),
+        Some("/livez") => ("200 OK", "ok\n".to_owned()),
+        Some("/readyz") => (UNAVAILABLE, format!("[-]started failed: {reason}\n")),
+        Some("/health") => (UNAVAILABLE, format!(r#"{{"health":"false","reason":{quoted}}}"#)),
+        _ => (UNAVAILABLE, format!(r#"{{"code":14,"message":{quoted}}}"#)),
+    };
+    let kind = if body.starts_with('{') { "application/json" } else { "text/plain; charset=utf-8" };
+    let length = body.len();
+    let body = if request.starts_with(b"HEAD ") { "" } else { &body };
+    format!(
+        "HTTP/1.1 {status}\r\nContent-Type: {kind}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
+    )
+}
+
+async fn respond(mut stream: Stream, reason: String) -> io::Result<()> {
+    let mut request = Vec::new();
+    BufReader::new((&mut stream).take(HEAD as u64)).read_until(b'\n', &mut request).await?;
+    stream.write_all(response(&request, &reason).as_bytes()).await?;
+    stream.shutdown().await?;
+    // Closing a socket with unread bytes would reset the connection.
+    tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)
+}

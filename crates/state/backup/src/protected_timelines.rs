@@ -1,0 +1,122 @@
+//! Keeps an empty start or a restore from dropping a timeline's data unless an operator requests it.
+//!
+//! A timeline with keys is *protected* until an operator retires it, or chooses another state with keys. Members that would create its cluster again without data wait instead. They may not see the backups, as on a share that is not mounted. In that case their new timeline later records which timelines it has left out, and a restore needs `--timeline`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use apply::recovery::{self, RecoveryFacts, Surviving, RecoveryDecision, RecoveryKind};
+use futures_util::future::join_all;
+
+use crate::archive::Archive;
+use crate::catalog::{Cache, Catalog};
+use crate::choice::{Store, described};
+use crate::error::Error;
+use crate::location::Place;
+use crate::manifest::{Id, Member};
+use crate::planted::{Fault, is_planted};
+use crate::search::{Until, Wanted};
+use crate::timeline::Timeline;
+
+impl Timeline {
+    fn has_keys(&self) -> bool {
+        self.last().revision > 1
+    }
+
+    /// Whether one of `members` is also a member of this timeline's cluster, by name and peer URL. A URL with `localhost` is ignored, since it identifies no machine.
+    pub(crate) fn has_one_of(&self, members: &[Member]) -> bool {
+        let is_same = |one: &Member, other: &Member| {
+            one.name == other.name
+                && one
+                    .peer_urls
+                    .iter()
+                    .any(|url| other.peer_urls.contains(url) && !url.contains("//localhost:"))
+        };
+        self.newest().members.iter().any(|one| members.iter().any(|other| is_same(one, other)))
+    }
+
+    /// The timelines whose data this one has left out by accident, and that no operator has retired since.
+    pub(crate) fn left_out<'a>(&self, timelines: &'a [Timeline]) -> Vec<&'a Timeline> {
+        let is_named = |other: &&Timeline| self.newest().unrestored.contains(&other.end.name.timeline);
+        timelines.iter().filter(is_named).filter(|other| !other.is_retired).collect()
+    }
+}
+
+impl Catalog {
+    /// The protected ones among `timelines`, which are all timelines of this catalog.
+    pub(crate) fn protected_timelines<'a>(&self, timelines: &'a [Timeline]) -> Vec<&'a Timeline> {
+        let heads = timelines.iter().filter(|one| !self.is_followed(&one.end));
+        let mut ids =
+            BTreeSet::<Id>::from_iter(heads.flat_map(|one| one.left_out(timelines)).map(|one| one.id));
+        ids.extend(timelines.iter().rfind(|one| one.has_keys()).map(|one| one.id));
+        let is_protected =
+            |one: &&Timeline| one.has_keys() && !one.is_retired && (one.is_latest || ids.contains(&one.id));
+        timelines.iter().filter(is_protected).collect()
+    }
+
+    /// Whether the folder has timelines, but an operator has retired all that could matter.
+    pub(crate) fn is_given_up(&self) -> bool {
+        let timelines = self.timelines();
+        !timelines.is_empty()
+            && self.broken_heads().next().is_none()
+            && timelines.iter().all(|one| !one.is_latest)
+            && self.protected_timelines(&timelines).is_empty()
+    }
+}
+
+/// Fails if a plain request for the newest state selects `chosen`, and that timeline has left out the data of an earlier one.
+pub(crate) fn check_choice(timelines: &[Timeline], chosen: &Timeline, wanted: Wanted) -> Result<(), Error> {
+    let left_out = chosen.left_out(timelines);
+    let facts = RecoveryFacts {
+        recovery_kind: RecoveryKind::Restore,
+        surviving: if left_out.is_empty() { Surviving::Nothing } else { Surviving::State },
+        is_explicit: wanted != Until::Newest.into() || is_planted(Fault::RestoresEmptyStart),
+        has_every_write: false,
+        is_fenced: false,
+    };
+    if recovery::decide(facts) != RecoveryDecision::WouldDropWrites {
+        return Ok(());
+    }
+    let line = |one: &Timeline, which| {
+        format!("\n  --timeline {} selects {} ({which})", one.id, described(one.last()))
+    };
+    Err(Error::Ambiguous(format!(
+        "the newest backups are of a cluster that started without the data of older backups; run `cairn \
+         restore` with one of these:{}{}",
+        String::from_iter(left_out.iter().map(|one| line(one, "the older data"))),
+        line(chosen, "without the older data")
+    )))
+}
+
+/// Returns a message about the protected backups that `initial_members` would leave out by creating `cluster` empty, with the operator's options. Returns `None` if there are no such backups.
+///
+/// Backups count if they have this cluster ID, or name one of these members, since a cluster that was restored or has grown has another ID.
+///
+/// # Errors
+/// No such backups were found, but a part of the store could not be read.
+pub async fn own_backups(store: &Store, cluster: u64, initial_members: &[Member]) -> Result<Option<String>, Error> {
+    // A missing directory is normal for a new cluster, since the first leader creates it.
+    if store.root.place().await? == Place::Missing {
+        return Ok(None);
+    }
+    let archives = store.all().await?;
+    let read = async |archive: &Archive| Catalog::of_manifests(archive, &mut Cache::new()).await;
+    let (mut found, mut failure) = (BTreeMap::new(), None);
+    for (archive, catalog) in archives.iter().zip(join_all(archives.iter().map(read)).await) {
+        let Ok(catalog) = catalog.map_err(|error| failure = Some(error)) else { continue };
+        let timelines = catalog.timelines();
+        let is_own = |one: &&Timeline| archive.cluster == cluster || one.has_one_of(initial_members);
+        found.extend(catalog.protected_timelines(&timelines).into_iter().filter(is_own).map(|one| (one.id, one.last())));
+    }
+    let Some(newest) = found.values().max_by_key(|end| end.time) else {
+        return failure.map_or(Ok(None), Err);
+    };
+    let retire =
+        Vec::from_iter(found.keys().map(|id| format!("`cairn backup retire {id} URL`"))).join(" and ");
+    Ok(Some(format!(
+        "this member has no data and finds no running member, but --backup-url has backups of its cluster, up \
+         to {}. To get the data back, mount the data disks, or run `cairn restore URL` with the members' flags \
+         (see docs/recover.md). To begin without the data, run {retire}, or set --allow-empty-start on all \
+         members. URL is the value of --backup-url",
+        described(*newest)
+    )))
+}
