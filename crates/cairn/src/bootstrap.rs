@@ -55,7 +55,7 @@ pub(crate) fn find(
     } else if !config.discovery.srv.is_empty() {
         from_srv(config, &Resolver::system()).map(Found::Cluster)
     } else {
-        let members = config.initial_members(&config.initial_cluster)?;
+        let members = config.initial_members(&config.initial_cluster).map_err(|error| error.to_string())?;
         // With `--restore-if-empty`, a single member begins a new cluster, since it has no other member to join.
         let restores = config.member.restore_if_empty && members.len() == 1;
         Ok(Found::Cluster(Bootstrap {
@@ -79,7 +79,7 @@ pub(crate) fn warn_ignored_discovery(config: &Config, wal_dir: &str) {
 /// `--join`: bootstraps a cluster with the other machines, or joins theirs.
 fn join(config: &Config, name: &str, ports: &[Listener], peer_tls: tls::Client) -> Result<Found, String> {
     let (join_config, shared) = join_settings(config, name, ports, peer_tls)?;
-    match wait(server::find_cluster(&join_config, shared))?? {
+    match wait(server::find_cluster(&join_config, shared))?.map_err(|error| error.to_string())? {
         Joined::Cluster(cluster) => of_cluster(config, cluster).map(Found::Cluster),
         Joined::Moved(urls) => Ok(Found::Moved(urls)),
     }
@@ -119,10 +119,10 @@ pub(crate) fn of_cluster(config: &Config, found: InitialCluster) -> Result<Boots
     let InitialCluster { state, members } = found;
     let listed = members.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
     let initial_cluster = listed.collect::<Vec<String>>().join(",");
-    let members: Result<Members, String> =
+    let members: Result<Members, url::UrlError> =
         members.into_iter().map(|(name, urls)| Ok((name, Url::parse_list(&urls.join(","))?))).collect();
     Ok(Bootstrap {
-        members: members?,
+        members: members.map_err(|error| error.to_string())?,
         state,
         initial_cluster,
         token: config.member.cluster_token.clone(),
@@ -158,7 +158,7 @@ fn from_srv(config: &Config, resolver: &Resolver) -> Result<Bootstrap, String> {
         ));
     }
     Ok(Bootstrap {
-        members: config.initial_members(&initial_cluster)?,
+        members: config.initial_members(&initial_cluster).map_err(|error| error.to_string())?,
         state: config.member.cluster_state,
         initial_cluster,
         token: config.member.cluster_token.clone(),
@@ -184,12 +184,13 @@ fn from_service(config: &Config, ports: &[Listener]) -> Result<Bootstrap, String
     let own: Vec<String> =
         config.advertise_peer_urls.iter().map(|url| format!("{}={url}", config.member.duties.name)).collect();
     let own = own.join(",");
-    let members = config.initial_members(&own)?;
+    let members = config.initial_members(&own).map_err(|error| error.to_string())?;
     if config.member.cluster_state == ClusterState::Existing {
         return Err("discovery URL should not be set when joining existing initial cluster".to_owned());
     }
     let urls = members.iter().map(|(name, urls)| (name.clone(), url::strings(urls))).collect();
-    let id = server::initial_members(&urls, &token)?.keys().next().copied().unwrap_or_default();
+    let by_id = server::initial_members(&urls, &token).map_err(|error| error.to_string())?;
+    let id = by_id.keys().next().copied().unwrap_or_default();
     logging::note(&Note::new(Level::Info, "Bootstrapping cluster using v3 discovery."));
     let joining = discovery::join(service, id, &own, |found| cluster::parse(found).is_ok());
     let initial_cluster = wait(server::responding(ports, joining))?.map_err(|error| {
@@ -204,8 +205,8 @@ fn from_service(config: &Config, ports: &[Listener]) -> Result<Bootstrap, String
         logging::note(&Note::new(Level::Warn, advice));
         message
     })?;
-    let found = cluster::parse(&initial_cluster)?;
-    cluster::check_unique(&found, "discovery")?;
+    let found = cluster::parse(&initial_cluster).map_err(|error| error.to_string())?;
+    cluster::check_unique(&found, "discovery").map_err(|error| error.to_string())?;
     // Two members with one name would be parsed as one member with the URLs of both.
     if found.get(&config.member.duties.name) != members.get(&config.member.duties.name) {
         return Err(format!(

@@ -46,7 +46,7 @@ impl<'a> Launcher<'a> {
         let ports = server::Launcher::peer_listeners(self);
         let (join, ports) =
             bootstrap::join_settings(self.config, &member.duties.name, ports, member.peer_tls.clone())?;
-        server::respond_to_probes(&join, ports).map(drop)
+        server::respond_to_probes(&join, ports).map(drop).map_err(|error| error.to_string())
     }
 
     async fn pause(&mut self) {

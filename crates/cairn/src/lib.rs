@@ -157,7 +157,7 @@ fn run(config: Config) -> ExitCode {
 /// Arms failpoints from the environment, as an etcd built with gofail does.
 fn set_failpoints() -> Result<(), String> {
     let variable = |name| std::env::var(name).unwrap_or_default();
-    failpoints::set_all(&variable("GOFAIL_FAILPOINTS"))?;
+    failpoints::set_all(&variable("GOFAIL_FAILPOINTS")).map_err(|error| error.to_string())?;
     let address = variable("GOFAIL_HTTP");
     if address.is_empty() {
         return Ok(());

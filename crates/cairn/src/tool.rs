@@ -80,7 +80,7 @@ fn single_file(call: &Call) -> Result<PathBuf, Failure> {
 fn member_files(call: &Call, wal: &str) -> Result<datadir::DataDir, Failure> {
     required(call, &["data-dir"])?;
     let data = Some(call.flags.text("data-dir")).filter(|dir| !dir.is_empty());
-    Ok(Directories::of_command(data.unwrap_or("."), wal, "")?.files())
+    Ok(Directories::of_command(data.unwrap_or("."), wal, "").map_err(|error| error.to_string())?.files())
 }
 
 /// Checks that all flags in `names` are given.

@@ -86,13 +86,32 @@ pub fn delay(name: &'static str) -> Duration {
     if ARMED { POINTS.run(name).0 } else { Duration::ZERO }
 }
 
+/// Why a failpoint cannot be set.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SetError {
+    /// This setting does not have the form `name=terms`.
+    #[error("bad failpoint {0:?}")]
+    Syntax(String),
+    /// No failpoint has this name.
+    #[error("failpoint {0:?} does not exist")]
+    UnknownName(String),
+    /// The terms are not in gofail's syntax.
+    #[error("could not parse {terms:?} of failpoint {name}")]
+    Terms {
+        /// The name of the failpoint.
+        name: String,
+        /// The terms as they were written.
+        terms: String,
+    },
+}
+
 /// Sets failpoints from the value of `GOFAIL_FAILPOINTS`.
 ///
 /// # Errors
 /// The part that is invalid.
-pub fn set_all(settings: &str) -> Result<(), String> {
+pub fn set_all(settings: &str) -> Result<(), SetError> {
     for setting in settings.split(';').filter(|setting| !setting.is_empty()) {
-        let (name, terms) = setting.split_once('=').ok_or_else(|| format!("bad failpoint {setting:?}"))?;
+        let (name, terms) = setting.split_once('=').ok_or_else(|| SetError::Syntax(setting.to_owned()))?;
         POINTS.set(name, terms)?;
     }
     Ok(())
@@ -125,11 +144,11 @@ impl Points {
         (Duration::ZERO, None)
     }
 
-    fn set(&self, name: &str, terms: &str) -> Result<(), String> {
+    fn set(&self, name: &str, terms: &str) -> Result<(), SetError> {
         let known = NAMES.iter().find(|known| **known == name);
-        let known = known.ok_or_else(|| format!("failpoint {name:?} does not exist"))?;
+        let known = known.ok_or_else(|| SetError::UnknownName(name.to_owned()))?;
         let terms =
-            Terms::parse(terms).ok_or_else(|| format!("could not parse {terms:?} of failpoint {name}"))?;
+            Terms::parse(terms).ok_or_else(|| SetError::Terms { name: name.to_owned(), terms: terms.to_owned() })?;
         self.0.lock().insert(known, terms);
         Ok(())
     }

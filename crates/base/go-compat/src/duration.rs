@@ -7,32 +7,37 @@ use crate::quote;
 /// A second, in nanoseconds.
 pub const SECOND: i128 = 1_000_000_000;
 
+/// A text that is not a duration. The message is Go's.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("time: {cause} {}", quote(.text.as_bytes()))]
+pub struct DurationError {
+    text: String,
+    cause: ParseError,
+}
+
 /// Why a text is not a duration.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum ParseError {
     /// A number is missing, malformed or too large.
+    #[error("invalid duration")]
     Invalid,
     /// A number has no unit.
+    #[error("missing unit in duration")]
     NoUnit,
     /// A number has a unit that does not exist.
+    #[error("unknown unit {} in duration", quote(.0.as_bytes()))]
     UnknownUnit(String),
 }
 
 /// Parses a duration such as `300ms`, `-1.5h` or `2h45m`, in nanoseconds. `0` needs no unit.
 ///
 /// # Errors
-/// The text of Go's error.
-pub fn parse(text: &str) -> Result<i64, String> {
+/// The text is malformed, or the duration exceeds Go's 292 years.
+pub fn parse(text: &str) -> Result<i64, DurationError> {
     let nanos = nanoseconds(text, go_unit, i64::MAX.into());
-    nanos.and_then(|nanos| i64::try_from(nanos).map_err(|_| ParseError::Invalid)).map_err(|error| {
-        let quoted = quote(text.as_bytes());
-        match error {
-            ParseError::Invalid => format!("time: invalid duration {quoted}"),
-            ParseError::NoUnit => format!("time: missing unit in duration {quoted}"),
-            ParseError::UnknownUnit(unit) => {
-                format!("time: unknown unit {} in duration {quoted}", quote(unit.as_bytes()))
-            }
-        }
-    })
+    nanos
+        .and_then(|nanos| i64::try_from(nanos).map_err(|_| ParseError::Invalid))
+        .map_err(|cause| DurationError { text: text.to_owned(), cause })
 }
 
 /// As [`parse`], with two units that Go lacks: `d` for 24 hours and `w` for 7 days. The result may exceed Go's 292 years.
@@ -183,7 +188,7 @@ mod tests {
         for error in ["", "d", "1d5", "1d-1h", "1M", "1y", "99999999999999999999d", TOO_MUCH] {
             assert_eq!(parse_with_days(error), None, "{error}");
         }
-        assert_eq!(parse("1d"), Err("time: unknown unit \"d\" in duration \"1d\"".to_owned()));
+        assert_eq!(parse("1d").map_err(|error| error.to_string()), Err("time: unknown unit \"d\" in duration \"1d\"".to_owned()));
     }
 
     /// The sum overflows an `i128`.
@@ -192,12 +197,12 @@ mod tests {
     #[test]
     fn duration_errors_have_gos_text() {
         for invalid in ["", "s", "-", "1.2.3s", ".s", "99999999999h", TOO_MUCH] {
-            assert_eq!(parse(invalid), Err(format!("time: invalid duration {invalid:?}")));
+            assert_eq!(parse(invalid).map_err(|error| error.to_string()), Err(format!("time: invalid duration {invalid:?}")));
         }
         for without_unit in ["5", "1h5"] {
-            assert_eq!(parse(without_unit), Err(format!("time: missing unit in duration {without_unit:?}")));
+            assert_eq!(parse(without_unit).map_err(|error| error.to_string()), Err(format!("time: missing unit in duration {without_unit:?}")));
         }
-        assert_eq!(parse("5x"), Err("time: unknown unit \"x\" in duration \"5x\"".to_owned()));
-        assert_eq!(parse("5 s"), Err("time: unknown unit \" s\" in duration \"5 s\"".to_owned()));
+        assert_eq!(parse("5x").map_err(|error| error.to_string()), Err("time: unknown unit \"x\" in duration \"5x\"".to_owned()));
+        assert_eq!(parse("5 s").map_err(|error| error.to_string()), Err("time: unknown unit \" s\" in duration \"5 s\"".to_owned()));
     }
 }

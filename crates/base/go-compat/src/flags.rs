@@ -92,16 +92,16 @@ impl Kind {
     fn check(self, text: &str) -> Result<(), String> {
         match self {
             Kind::Bool => boolean(text).map(drop),
-            Kind::Int => crate::int(text, 0).map(drop),
-            Kind::Uint => crate::uint(text, 0).map(drop),
-            Kind::Uint32 => match crate::uint(text, 0)? {
+            Kind::Int => crate::int(text, 0).map(drop).map_err(|error| error.to_string()),
+            Kind::Uint => crate::uint(text, 0).map(drop).map_err(|error| error.to_string()),
+            Kind::Uint32 => match crate::uint(text, 0).map_err(|error| error.to_string())? {
                 0..=0xffff_ffff => Ok(()),
                 _ => Err(format!(
                     "strconv.ParseUint: parsing {}: value out of range",
                     crate::quote(text.as_bytes())
                 )),
             },
-            Kind::Duration => crate::duration::parse(text).map(drop),
+            Kind::Duration => crate::duration::parse(text).map(drop).map_err(|error| error.to_string()),
             Kind::Words => crate::csv::fields(text).map(drop),
             Kind::Text => Ok(()),
         }
@@ -124,6 +124,36 @@ pub struct Flags {
     given: BTreeMap<&'static str, String>,
     /// Every value as it was written, in order.
     written: Vec<(&'static str, String)>,
+}
+
+/// Why a command line is invalid. The messages are pflag's.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FlagError {
+    /// This word begins with `---` or `--=`.
+    #[error("bad flag syntax: {0}")]
+    Syntax(String),
+    /// No flag has this name.
+    #[error("unknown flag: --{0}")]
+    Unknown(String),
+    /// No flag has this letter. The second field is the rest of the word.
+    #[error("unknown shorthand flag: '{0}' in -{0}{1}")]
+    UnknownShort(char, String),
+    /// The line ends with this flag, which needs a value.
+    #[error("flag needs an argument: {0}")]
+    NoValue(String),
+    /// The line ends with this letter, whose flag needs a value.
+    #[error("flag needs an argument: '{0}' in -{0}")]
+    NoValueForShort(char),
+    /// A value does not fit the kind of its flag.
+    #[error("invalid argument {value} for \"{flag}\" flag: {why}")]
+    InvalidValue {
+        /// The value, quoted as Go does.
+        value: String,
+        /// The spellings of the flag, such as `-w, --write-out`.
+        flag: String,
+        /// The message of the value's parser.
+        why: String,
+    },
 }
 
 impl Flags {
@@ -149,7 +179,7 @@ impl Flags {
     ///
     /// # Errors
     /// pflag's message.
-    pub fn parse(&mut self, line: &[String]) -> Result<Vec<String>, String> {
+    pub fn parse(&mut self, line: &[String]) -> Result<Vec<String>, FlagError> {
         let mut arguments = Vec::new();
         let mut line = line.iter();
         while let Some(word) = line.next() {
@@ -159,17 +189,17 @@ impl Flags {
             }
             if let Some(long) = word.strip_prefix("--") {
                 if long.starts_with(['-', '=']) {
-                    return Err(format!("bad flag syntax: {word}"));
+                    return Err(FlagError::Syntax(word.clone()));
                 }
                 let (name, value) = match long.split_once('=') {
                     Some((name, value)) => (name, Some(value)),
                     None => (long, None),
                 };
-                let flag = self.find(name).ok_or_else(|| format!("unknown flag: --{name}"))?;
+                let flag = self.find(name).ok_or_else(|| FlagError::Unknown(name.to_owned()))?;
                 let value = match value {
                     Some(value) => value,
                     None if flag.kind == Kind::Bool => "true",
-                    None => line.next().ok_or_else(|| format!("flag needs an argument: {word}"))?,
+                    None => line.next().ok_or_else(|| FlagError::NoValue(word.clone()))?,
                 };
                 self.set(flag, value)?;
             } else if word.len() > 1 && word.starts_with('-') {
@@ -178,7 +208,7 @@ impl Flags {
                     let rest = letters.as_str();
                     let flag = self
                         .find_short(letter)
-                        .ok_or_else(|| format!("unknown shorthand flag: '{letter}' in -{letter}{rest}"))?;
+                        .ok_or_else(|| FlagError::UnknownShort(letter, rest.to_owned()))?;
                     let value = match rest.strip_prefix('=') {
                         Some(value) => value,
                         None if flag.kind == Kind::Bool => {
@@ -188,7 +218,7 @@ impl Flags {
                         None if !rest.is_empty() => rest,
                         None => line
                             .next()
-                            .ok_or_else(|| format!("flag needs an argument: '{letter}' in -{letter}"))?,
+                            .ok_or(FlagError::NoValueForShort(letter))?,
                     };
                     self.set(flag, value)?;
                     break;
@@ -204,18 +234,19 @@ impl Flags {
     ///
     /// # Errors
     /// pflag's message for an invalid value.
-    pub fn set(&mut self, flag: &'static Flag, value: &str) -> Result<(), String> {
+    pub fn set(&mut self, flag: &'static Flag, value: &str) -> Result<(), FlagError> {
         let bytes = crate::size::of_flag(flag.name, value).map(|bytes| bytes.to_string());
         let value = bytes.as_deref().unwrap_or(value);
-        flag.kind.check(value).map_err(|message| {
+        let invalid = |why| {
             let value = crate::quote(value.as_bytes());
             let short = flag.short.map(|letter| format!("-{letter}, ")).unwrap_or_default();
-            format!("invalid argument {value} for \"{short}--{}\" flag: {message}", flag.name)
-        })?;
+            FlagError::InvalidValue { value, flag: format!("{short}--{}", flag.name), why }
+                    };
+                    flag.kind.check(value).map_err(invalid)?;
         self.written.push((flag.name, value.to_owned()));
         let value = match flag.kind {
             // Normalize the list, so that the values of a repeated flag can be appended to it.
-            Kind::Words => crate::csv::line(&crate::csv::fields(value)?),
+            Kind::Words => crate::csv::line(&crate::csv::fields(value).map_err(invalid)?),
             _ => value.to_owned(),
         };
         match self.given.get_mut(flag.name) {
@@ -324,7 +355,7 @@ mod tests {
     fn parse(line: &str) -> Result<(Vec<String>, Flags), String> {
         let line: Vec<String> = line.split(' ').map(str::to_owned).collect();
         let mut flags = Flags::new(FLAGS.iter().collect());
-        flags.parse(&line).map(|arguments| (arguments, flags))
+        flags.parse(&line).map(|arguments| (arguments, flags)).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -193,17 +193,27 @@ pub fn json_string(text: &str) -> String {
     json + "\""
 }
 
+/// A text that is not an integer of the wanted range, like Go's `strconv.NumError`.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("strconv.{function}: parsing {}: {cause}", quote(.text.as_bytes()))]
+pub struct NumberError {
+    /// The Go function that would have failed.
+    function: &'static str,
+    text: String,
+    cause: &'static str,
+}
+
 /// Parses an integer as `strconv.ParseInt` does. With base 0 a prefix gives the base.
 ///
 /// # Errors
 /// Go's message.
-pub fn int(text: &str, base: u32) -> Result<i64, String> {
+pub fn int(text: &str, base: u32) -> Result<i64, NumberError> {
     let (negative, digits) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
         Some(b'+') => (false, &text[1..]),
         _ => (false, text),
     };
-    let failed = |message| format!("strconv.ParseInt: parsing {}: {message}", quote(text.as_bytes()));
+    let failed = |cause| NumberError { function: "ParseInt", text: text.to_owned(), cause };
     let size = digits_of(digits, base).map_err(failed)?;
     let value = if negative { -i128::from(size) } else { i128::from(size) };
     i64::try_from(value).map_err(|_| failed(RANGE))
@@ -213,9 +223,8 @@ pub fn int(text: &str, base: u32) -> Result<i64, String> {
 ///
 /// # Errors
 /// Go's message.
-pub fn uint(text: &str, base: u32) -> Result<u64, String> {
-    digits_of(text, base)
-        .map_err(|message| format!("strconv.ParseUint: parsing {}: {message}", quote(text.as_bytes())))
+pub fn uint(text: &str, base: u32) -> Result<u64, NumberError> {
+    digits_of(text, base).map_err(|cause| NumberError { function: "ParseUint", text: text.to_owned(), cause })
 }
 
 const SYNTAX: &str = "invalid syntax";
@@ -319,9 +328,9 @@ mod tests {
         assert_eq!(int("1_000_000", 0), Ok(1_000_000));
         assert!(int("1_", 0).is_err() && int("1__0", 0).is_err());
         assert_eq!(int("7f", 16), Ok(127));
-        assert_eq!(int("x", 10).unwrap_err(), "strconv.ParseInt: parsing \"x\": invalid syntax");
+        assert_eq!(int("x", 10).unwrap_err().to_string(), "strconv.ParseInt: parsing \"x\": invalid syntax");
         let far = "strconv.ParseInt: parsing \"ffffffffffffffff\": value out of range";
-        assert_eq!(int("ffffffffffffffff", 16).unwrap_err(), far);
+        assert_eq!(int("ffffffffffffffff", 16).unwrap_err().to_string(), far);
         assert_eq!(uint("ffffffffffffffff", 16), Ok(u64::MAX));
         for (nanos, text) in [
             (0, "0s"),

@@ -136,7 +136,7 @@ pub struct Restored {
 /// # Errors
 /// The source or the destination is unusable. No member was created.
 pub fn restore(options: &Restore, progress: Progress<'_>) -> Result<Restored, Error> {
-    let initial_members = server::initial_members(&options.members, &options.token).map_err(Error::Members)?;
+    let initial_members = server::initial_members(&options.members, &options.token).map_err(|error| Error::Members(error.to_string()))?;
     let own = initial_members.values().find(|member| member.name == options.name).ok_or_else(|| {
         Error::Members(format!(
             "couldn't find local name {:?} in the initial cluster configuration",

@@ -77,10 +77,10 @@ fn parse(call: &Call) -> Result<Restore, Failure> {
 pub(super) fn new_member(call: &Call) -> Result<Restore, Failure> {
     let text = |name| call.flags.text(name).to_owned();
     let name = text("name");
-    let advertised = Url::parse_list(&text("initial-advertise-peer-urls"))?;
-    let members = cluster::parse_initial(&name, &text("initial-cluster"), &advertised)?;
+    let advertised = Url::parse_list(&text("initial-advertise-peer-urls")).map_err(|error| error.to_string())?;
+    let members = cluster::parse_initial(&name, &text("initial-cluster"), &advertised).map_err(|error| error.to_string())?;
     let Directories { data: data_dir, wal } =
-        Directories::of_command(&text("data-dir"), &text("wal-dir"), &name)?;
+        Directories::of_command(&text("data-dir"), &text("wal-dir"), &name).map_err(|error| error.to_string())?;
     let wal_dir = wal.unwrap_or_else(|| data_dir.join("member").join("wal"));
     Ok(Restore {
         members: members.iter().map(|(name, urls)| (name.clone(), url::strings(urls))).collect(),

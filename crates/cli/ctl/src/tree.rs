@@ -3,7 +3,7 @@
 //! Scripts read the error messages, so they keep etcd's two forms. After an invalid command line, a command that connects to a cluster (a *client*) prints its usage, as etcdctl does. A command for files points to `--help`, as etcdutl does.
 
 use go_compat::command::{arguments, find, help, known, nearest_flag, usage};
-use go_compat::flags::Flags;
+use go_compat::flags::{FlagError, Flags};
 
 use crate::base::command::{Call, Command, Run, group, inherited, is_etcdctl_alias, is_client, names};
 use crate::base::failure::{self, ERROR, Failure};
@@ -85,7 +85,7 @@ pub fn parse(root: &'static Command, line: &[String]) -> Result<Call, Failure> {
         }
     }
     let mut flags = Flags::new(known(&path));
-    let args = flags.parse(&rest).map_err(|message| invalid_flag(&path, message))?;
+    let args = flags.parse(&rest).map_err(|error| invalid_flag(&path, &error))?;
     let accepts_arguments = is_client(command) || command.usage.contains('<');
     match (command.run, args.first()) {
         _ if flags.is_set("help") => {}
@@ -141,12 +141,16 @@ fn usage_failure(path: &[&'static Command], message: &str) -> Failure {
     }
 }
 
-fn invalid_flag(path: &[&'static Command], mut message: String) -> Failure {
+fn invalid_flag(path: &[&'static Command], error: &FlagError) -> Failure {
+    let mut message = error.to_string();
     let may_suggest = match path[0].name() {
         "etcdctl" => failure::is_terminal(),
         program => program == "cairn",
     };
-    let unknown = message.strip_prefix("unknown flag: --").filter(|_| may_suggest);
+    let unknown = match error {
+        FlagError::Unknown(name) if may_suggest => Some(name),
+        _ => None,
+    };
     match unknown.and_then(|name| nearest_flag(path, name)) {
         Some(near) if ends_in_client(path) => eprintln!("Did you mean --{near}?"),
         Some(near) => message += &format!("\nDid you mean --{near}?"),

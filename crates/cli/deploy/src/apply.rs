@@ -238,8 +238,8 @@ fn connect(call: &Call, real_world: &mut RealWorld) -> Result<(), String> {
         let is_absent = goal.history.absent.contains(host);
         let opened = match Session::open(host, call.flags.text("ssh-user"), &mut password) {
             // A refused login at a removed, absent machine does not end the run, because its address may belong to another owner by now.
-            Err(why) if is_absent => Err(why),
-            result => result?,
+            Err(ssh::OpenError::Fatal(why)) if !is_absent => return Err(why),
+            opened => opened.map_err(|error| error.to_string()),
         };
         let session =
             match opened.and_then(|mut session| Ok((session.call(&[vec!["enter", &run, host]])?, session))) {

@@ -189,7 +189,7 @@ pub fn read(program: &str, line: &[String]) -> ParsedCommand {
         return print(String::new());
     };
     let mut flags = Flags::new(command.flags.iter().chain([&HELP]).collect());
-    let words = flags.parse(&line[1..]).and_then(|words| {
+    let words = flags.parse(&line[1..]).map_err(|error| error.to_string()).and_then(|words| {
         let starts = words.iter().any(|word| word == "start");
         match command.flags.iter().find(|flag| !starts && flags.is_given(flag.name)) {
             Some(flag) => Err(format!("unknown flag: --{}", flag.name)),

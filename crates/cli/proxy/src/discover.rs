@@ -41,7 +41,7 @@ impl Discovery {
         if domain.is_empty() {
             return Ok(Vec::new());
         }
-        let found = client_endpoints(resolver, domain, &self.name).await?;
+        let found = client_endpoints(resolver, domain, &self.name).await.map_err(|error| error.to_string())?;
         let endpoints: Vec<&str> = found.iter().map(|endpoint| endpoint.url.as_str()).collect();
         tracing::info!("srv-server" = domain, ?endpoints, "discovered cluster from SRV");
         if self.insecure {
@@ -76,7 +76,7 @@ impl Discovery {
             return Some("the endpoint is insecure".to_owned());
         };
         let tried = if self.ca.is_empty() { address } else { url };
-        web::reach(settings, tried).await.err()
+        web::reach(settings, tried).await.err().map(|error| error.to_string())
     }
 }
 

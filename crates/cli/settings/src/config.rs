@@ -41,7 +41,7 @@ use crate::logging;
 use crate::note::{Level, Note};
 use security::Security;
 use url::Url;
-pub use yaml::value::spelled;
+pub use yaml::value::{ValueError, spelled};
 
 /// The settings of a member. Each field has the name of its flag, or holds the settings of another crate. Fields with `#[serde(skip)]` are not read from a single flag, and are set by `Config::new` or `load.rs`.
 #[derive(Clone, Debug, Deserialize)]

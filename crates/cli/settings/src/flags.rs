@@ -134,7 +134,7 @@ impl Kind {
             }),
             Kind::Duration => number::duration(text).map(Value::Nanos).map_err(str::to_owned),
             Kind::Urls if text.is_empty() => Ok(Value::Urls(Vec::new())),
-            Kind::Urls => Url::parse_list(text).map(Value::Urls),
+            Kind::Urls => Url::parse_list(text).map(Value::Urls).map_err(|error| error.to_string()),
             Kind::Origins if text.is_empty() => Ok(Value::Words(Vec::new())),
             Kind::Origins if text == "*" => Ok(Value::Words(vec!["*".to_owned()])),
             Kind::Origins => {

@@ -9,9 +9,9 @@ use crate::{MembershipHost, ProposalError};
 /// Why a tenant was not changed.
 #[derive(Debug, thiserror::Error)]
 pub enum TenantError {
-    /// The request is wrong, as the text explains.
+    /// The request is invalid.
     #[error("{0}")]
-    Invalid(String),
+    Invalid(apply::tenancy::InvalidTenant),
     /// A member would not enforce the tenant's rules.
     #[error("all members must support tenants, but {0}")]
     Unsupported(CapabilityError),

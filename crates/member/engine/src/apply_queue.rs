@@ -45,7 +45,7 @@ struct Waiting {
     called: bool,
     closed: bool,
     /// The reason why another thread failed to apply a job.
-    failure: Option<String>,
+    failure: Option<ApplyError>,
 }
 
 impl ApplyQueue {
@@ -86,7 +86,7 @@ impl ApplyQueue {
     }
 
     /// Makes the thread "apply" stop the member with this error.
-    pub(crate) fn fail(&self, failure: String) {
+    pub(crate) fn fail(&self, failure: ApplyError) {
         let mut waiting = self.waiting.lock();
         (waiting.failure, waiting.called) = (Some(failure), true);
         self.arrived.notify_one();
@@ -104,11 +104,25 @@ impl ApplyQueue {
     }
 }
 
+/// Why no more entries can be applied, so that the member must stop.
+#[derive(Debug, thiserror::Error)]
+pub enum ApplyError {
+    /// An entry or a snapshot could not be applied.
+    #[error("{0}")]
+    Failed(Failure),
+    /// A thread has panicked while it applied a quick job in place of the thread "apply".
+    #[error("a thread panicked while applying a put")]
+    PutPanicked,
+    /// A thread has panicked while it ran Raft.
+    #[error("a thread panicked while running Raft")]
+    RaftPanicked,
+}
+
 /// Runs the thread "apply" until its queue is closed.
 ///
 /// # Errors
 /// The reason why the member must stop.
-pub fn run_apply_thread<H: Host>(host: &H) -> Result<(), String> {
+pub fn run_apply_thread<H: Host>(host: &H) -> Result<(), ApplyError> {
     let queue = &host.engine().apply_queue;
     loop {
         apply_waiting(host)?;
@@ -128,7 +142,7 @@ pub fn run_apply_thread<H: Host>(host: &H) -> Result<(), String> {
 ///
 /// # Errors
 /// As [`run_apply_thread`].
-pub fn apply_waiting<H: Host>(host: &H) -> Result<(), String> {
+pub fn apply_waiting<H: Host>(host: &H) -> Result<(), ApplyError> {
     let queue = &host.engine().apply_queue;
     loop {
         {
@@ -141,7 +155,7 @@ pub fn apply_waiting<H: Host>(host: &H) -> Result<(), String> {
         let mut worker = host.lock(&queue.worker);
         let jobs = std::mem::take(&mut queue.waiting.lock().jobs);
         for job in jobs {
-            apply_job(host, &mut worker, job).map_err(|failure| failure.to_string())?;
+            apply_job(host, &mut worker, job).map_err(ApplyError::Failed)?;
         }
     }
 }
@@ -159,7 +173,7 @@ pub(crate) fn apply_quick<H: Host>(host: &H) -> bool {
         let Some(job) = queue.take_quick(&engine.backend) else { continue };
         let guard = FailOnPanic(queue);
         if let Err(failure) = apply_job(host, &mut worker, job) {
-            queue.fail(failure.to_string());
+            queue.fail(ApplyError::Failed(failure));
             return false;
         }
         drop(guard);
@@ -187,7 +201,7 @@ struct FailOnPanic<'a>(&'a ApplyQueue);
 impl Drop for FailOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.fail("a thread panicked while applying a put".to_owned());
+            self.0.fail(ApplyError::PutPanicked);
         }
     }
 }

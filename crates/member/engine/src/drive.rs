@@ -28,7 +28,7 @@ impl Drop for BreakOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.broken.store(true, Ordering::Release);
-            self.0.apply_queue.fail("a thread panicked while running Raft".to_owned());
+            self.0.apply_queue.fail(crate::ApplyError::RaftPanicked);
         }
     }
 }

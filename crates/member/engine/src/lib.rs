@@ -108,7 +108,7 @@ mod shard;
 mod stall;
 mod waiter;
 
-pub use apply_queue::{ApplyQueue, apply_waiting, run_apply_thread};
+pub use apply_queue::{ApplyError, ApplyQueue, apply_waiting, run_apply_thread};
 pub use committed::{commit, commit_snapshot, set_leadership};
 pub use drive::{query_raft, drive, status};
 pub use engine::{Engine, Parts, Settings};

@@ -95,7 +95,7 @@ pub(crate) async fn back_up(
     _: &Call,
     request: BackUpRequest,
 ) -> Result<BackUpResponse, Status> {
-    let full = server::back_up_now(member, request.start_over).await.map_err(Status::failed_precondition)?;
+    let full = server::back_up_now(member, request.start_over).await.map_err(|error| Status::failed_precondition(error.to_string()))?;
     let size = i64::try_from(full.size).unwrap_or(i64::MAX);
     let backup = Backup { time: full.time, revision: full.revision, size, ..Backup::default() };
     Ok(BackUpResponse { header: Some(member.header(0)), name: full.name, backup: Some(backup) })
@@ -218,7 +218,7 @@ pub(crate) async fn moment(
     let header = Some(member.header(0));
     match request {
         MomentRequest { time, revision: 0 } => {
-            let found = server::revision_at(member, time).map_err(Status::out_of_range)?;
+            let found = server::revision_at(member, time).map_err(|error| Status::out_of_range(error.to_string()))?;
             let rounded_to = found.rounded_to.unwrap_or(0);
             Ok(MomentResponse {
                 header,

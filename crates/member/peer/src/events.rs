@@ -9,6 +9,55 @@ use tokio::sync::oneshot;
 use crate::identity::{Directories, Greeting, Refusal};
 use crate::snapshot::Arriving;
 
+/// Why a message that arrived by POST may be forged, and must not reach Raft.
+#[derive(Debug, thiserror::Error)]
+pub enum SuspectMessage {
+    /// The sender's ID is that of the receiver.
+    #[error("the message claims to come from the member that received it")]
+    FromReceiver,
+    /// The real sender would have used its streams.
+    #[error("the message came by HTTP POST although its claimed sender has open streams, so it may be forged")]
+    SenderHasStreams,
+    /// The message would depose a working leader.
+    #[error(
+        "the message claims a later term while this member has a leader, and came by HTTP POST \
+         instead of a peer stream"
+    )]
+    LaterTerm,
+    /// The sender of a proposal is not in the member list.
+    #[error("the message is a proposal from a sender that is not a cluster member")]
+    UnknownProposer,
+    /// An entry would stop this member once it is committed. The field is the cause.
+    #[error("the message came by HTTP POST and has an entry that this member cannot apply: {0}")]
+    UnreadableEntry(Box<dyn std::error::Error + Send + Sync>),
+    /// The named sender of a snapshot was queried, and is not sending one.
+    #[error("refused a snapshot, because the member named as its sender denies sending it")]
+    SnapshotDenied,
+}
+
+/// Why the transfer of a database has failed.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum TransferError {
+    /// The receiver is not in the list of peers.
+    #[error("the receiver is not a known peer")]
+    UnknownPeer,
+    /// The database came with another kind of Raft message.
+    #[error("the Raft message is not a snapshot message")]
+    NotASnapshot,
+    /// The receiver has no address.
+    #[error("the peer has no valid peer URL")]
+    NoPeerUrl,
+    /// The receiver has responded that the sender was removed.
+    #[error("this member has been removed from the cluster")]
+    SenderRemoved,
+    /// The receiver, which may be this member, has not stored the database. The text is from its response.
+    #[error("{0}")]
+    Declined(String),
+    /// The request has failed before the receiver's response was read.
+    #[error("{0}")]
+    Request(String),
+}
+
 /// Reports to the sender of a snapshot whether this member has accepted it. Dropping it unused reports a failure.
 #[derive(Debug)]
 pub struct Receipt(oneshot::Sender<Result<(), String>>);
@@ -47,13 +96,13 @@ pub trait Events: Send + Sync + 'static {
     }
 
     /// Reports the end of a database's transfer to the member `to`, which may be this one.
-    fn transfer_ended(&self, _to: u64, _result: Result<(), String>) {}
+    fn transfer_ended(&self, _to: u64, _result: Result<(), TransferError>) {}
 
     /// Checks a message that arrived by POST, which any client that knows the cluster ID can send. Messages on a stream need no check, since this member has dialled their sender's address.
     ///
     /// # Errors
     /// Why the message must not reach raft.
-    fn check_posted(&self, message: &Message) -> Result<(), String> {
+    fn check_posted(&self, message: &Message) -> Result<(), SuspectMessage> {
         let _ = message;
         Ok(())
     }

@@ -120,11 +120,11 @@ use tokio::sync::{mpsc, oneshot};
 use crate::hub::Hub;
 
 pub use append_batcher::AppendBatcher;
-pub use events::{Events, Measured, Receipt};
+pub use events::{Events, Measured, Receipt, SuspectMessage, TransferError};
 pub use health::{Health, Quality};
 pub use identity::{Directories, EtcdVersion, Greeting, Refusal};
 pub use probe_counts::ProbeCounts;
-pub use secret::Secret;
+pub use secret::{Secret, SecretError};
 pub use settings::Settings;
 pub use snapshot::{Arriving, Database, Delivery};
 pub use waiting::respond_to_all;

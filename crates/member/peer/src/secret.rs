@@ -32,6 +32,33 @@ const COMMENT_MARKS: [&str; 10] = ["#", ";", "//", "--", "/*", "* ", "% ", "<!--
 /// An example that the manual has published.
 const PLACEHOLDER: &str = "put-the-generated-secret-here";
 
+/// The end of every message about an invalid secret.
+const ADVICE: &str = "generate a secret with `openssl rand -hex 32`";
+
+/// Why a text is not a valid secret. No message contains the text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SecretError {
+    /// The text is a comment or a published example.
+    #[error(
+        "it is easy to guess, because a comment or the example from the manual is in the place of a \
+         secret; {ADVICE}. If a cluster already runs with this secret, replace the secret on Cairn \
+         0.8.0 before the upgrade"
+    )]
+    Guessable,
+    /// A secret has a character outside printable ASCII.
+    #[error("it contains characters other than printable ASCII; {ADVICE}")]
+    NotPrintable,
+    /// The only secret is too short.
+    #[error("it has fewer than {SHORTEST} characters; {ADVICE}")]
+    TooShort,
+    /// The text has separators, and one of its parts is too short.
+    #[error("it is read as a list of secrets, and one of them has fewer than {SHORTEST} characters; {ADVICE}")]
+    TooShortInList,
+    /// The text has no secret.
+    #[error("it is empty; {ADVICE}")]
+    Empty,
+}
+
 /// The secret that the members of a cluster share, if there is one. During a rotation there are two, and a signature with either is accepted.
 #[derive(Clone, Default)]
 pub struct Secret {
@@ -47,9 +74,8 @@ impl Secret {
     /// Comment lines are skipped. A comment is never a secret, and neither is the example from the manual.
     ///
     /// # Errors
-    /// Why the text is not a valid secret. The message does not contain the text.
-    pub fn parse(text: &str) -> Result<Secret, String> {
-        const ADVICE: &str = "generate a secret with `openssl rand -hex 32`";
+    /// The text is not a valid secret.
+    pub fn parse(text: &str) -> Result<Secret, SecretError> {
         let text = text.trim_start_matches('\u{feff}').trim();
         // Some programs keep the quotes of an environment file in the value.
         let unquoted = ['"', '\''].iter().find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
@@ -70,23 +96,18 @@ impl Secret {
             if word == UNSIGNED {
                 secret.takes_unsigned = true;
             } else if is_public {
-                return Err(format!(
-                    "it is easy to guess, because a comment or the example from the manual is in the place of a \
-                     secret; {ADVICE}. If a cluster already runs with this secret, replace the secret on Cairn \
-                     0.8.0 before the upgrade"
-                ));
+                return Err(SecretError::Guessable);
             } else if !word.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ') {
-                return Err(format!("it contains characters other than printable ASCII; {ADVICE}"));
+                return Err(SecretError::NotPrintable);
             } else if word.len() < SHORTEST {
                 let is_list = text.contains([',', ' ', '\t', '\n']);
-                let what = if is_list { "it is read as a list of secrets, and one of them" } else { "it" };
-                return Err(format!("{what} has fewer than {SHORTEST} characters; {ADVICE}"));
+                return Err(if is_list { SecretError::TooShortInList } else { SecretError::TooShort });
             } else {
                 secret.keys.push(hmac::Key::new(hmac::HMAC_SHA256, word.as_bytes()));
             }
         }
         if secret.keys.is_empty() {
-            return Err(format!("it is empty; {ADVICE}"));
+            return Err(SecretError::Empty);
         }
         Ok(secret)
     }
@@ -210,7 +231,7 @@ mod tests {
         assert_eq!(shown("seven stones on a hill,unsigned\n"), "Secret(1 and unsigned)");
         assert_ne!(signature("seven stones on a hill"), signature("seven stones on a hull"));
         assert_eq!(shown("0123456789abcdef fedcba9876543210 unsigned"), "Secret(2 and unsigned)");
-        assert!(Secret::parse("0123456789abcdef short").unwrap_err().contains("a list of secrets"));
+        assert!(Secret::parse("0123456789abcdef short").unwrap_err().to_string().contains("a list of secrets"));
     }
 
     #[test]
@@ -256,7 +277,7 @@ mod tests {
     fn a_comment_or_the_example_is_refused_also_beside_a_real_secret() {
         for public in [PLACEHOLDER, "# Ansible managed\n\n", "# Managed by Puppet, do not edit it by hand"] {
             for text in [public.to_owned(), format!("{ONE},{public}")] {
-                let why = Secret::parse(&text).unwrap_err();
+                let why = Secret::parse(&text).unwrap_err().to_string();
                 assert!(why.contains("easy to guess") && !why.contains(ONE), "{text}: {why}");
             }
         }
@@ -265,7 +286,7 @@ mod tests {
     #[test]
     fn an_invalid_secret_is_refused_and_not_printed() {
         for bad in ["", "\n", "short", "unsigned", "0123456789abcdef,hunter2", "0123456789abcdef\u{1}"] {
-            let why = Secret::parse(bad).unwrap_err();
+            let why = Secret::parse(bad).unwrap_err().to_string();
             assert!(why.contains("openssl rand") && !why.contains("hunter2") && !why.contains(ONE), "{why}");
         }
     }

@@ -25,6 +25,7 @@ use tokio::time::timeout;
 
 use crate::budget::{Budget, OVER_BUDGET};
 use crate::connect::PeerStream;
+use crate::events::SuspectMessage;
 use crate::framing::Kind;
 use crate::hub::Hub;
 use crate::identity::{
@@ -392,27 +393,24 @@ async fn take_message(hub: &Arc<Hub>, request: Request<Incoming>) -> Result<(), 
     }
     if let Err(why) = check_posted(hub, &message) {
         hub.refused(message.from.0, &why);
-        return Err(bad(why));
+        return Err(bad(why.to_string()));
     }
     hub.events.receive(&mut vec![message]);
     Ok(())
 }
 
 /// Refuses a posted message that must be forged. A member whose streams are open here sends proposals and a leader's messages only on those streams.
-fn check_posted(hub: &Hub, message: &Message) -> Result<(), String> {
+fn check_posted(hub: &Hub, message: &Message) -> Result<(), SuspectMessage> {
     // In a request for a leadership transfer, `from` is the member that is to lead, which may be this one.
     if message.from.0 == hub.settings.id && message.body != Body::TransferLeader {
-        return Err("the message claims to come from the member that received it".to_owned());
+        return Err(SuspectMessage::FromReceiver);
     }
     let acts = matches!(
         message.body,
         Body::Append { .. } | Body::Heartbeat { .. } | Body::TimeoutNow | Body::Propose { .. }
     );
     if acts && hub.member(message.from.0).is_some_and(|link| link.has_both_streams()) {
-        return Err(
-            "the message came by HTTP POST although its claimed sender has open streams, so it may be forged"
-                .to_owned(),
-        );
+        return Err(SuspectMessage::SenderHasStreams);
     }
     hub.events.check_posted(message)
 }

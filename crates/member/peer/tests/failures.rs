@@ -308,7 +308,7 @@ fn an_incomplete_database_is_refused() {
     let long = Database { bytes: 2_999_999, ..database(&data) };
     let (send, pieces) = tokio::sync::mpsc::channel(2);
     send.try_send(Ok(data.clone().into())).unwrap();
-    send.try_send(Err("the disk failed".to_owned())).unwrap();
+    send.try_send(Err(std::io::Error::other("the disk failed"))).unwrap();
     let failed = Database { bytes: 3_000_000, live_bytes: 0, is_pairs: false, pieces };
     for (at, database) in [short, long, failed].into_iter().enumerate() {
         one.peers.send_snapshot(snapshot(1, 2, 4), database);

@@ -57,10 +57,10 @@ pub trait FenceHost {
     fn applied_lineage(&self) -> Lineage;
 
     /// Waits until all entries that were committed before are applied here.
-    fn catch_up(&self) -> impl Future<Output = Result<(), String>>;
+    fn catch_up(&self) -> impl Future<Output = Result<(), FenceError>>;
 
     /// Proposes a change, and waits until it is applied here. After an error it may still enter the log.
-    fn change_fence(&self, change: ChangeFence) -> impl Future<Output = Result<(), String>>;
+    fn change_fence(&self, change: ChangeFence) -> impl Future<Output = Result<(), FenceError>>;
 
     /// Stores a claim durably.
     fn store_claim(&self, claim: Claim) -> impl Future<Output = io::Result<()>>;
@@ -99,7 +99,7 @@ pub fn own_fence(host: &impl FenceHost, claim: Claim) -> Result<Option<u64>, Fen
 pub async fn raise(host: &impl FenceHost, number: u64, members: Vec<u64>) -> Result<(), FenceError> {
     let ((replica, name, _), action) = (host.identity(), FenceAction::Raise.into());
     let change = ChangeFence { action, number, replica, name, members, ..ChangeFence::default() };
-    host.change_fence(change).await.map_err(FenceError::Unknown)?;
+    host.change_fence(change).await?;
     own_fence(host, None)?.map(drop).ok_or(FenceError::Overtaken)
 }
 
@@ -122,7 +122,7 @@ pub async fn hand_over(host: &impl FenceHost, claim: Claim) -> Result<u64, Fence
     if let Some(incarnation) = granted(&host.applied_lineage(), claim) {
         return Ok(incarnation);
     }
-    changed.map_err(FenceError::Unknown)?;
+    changed?;
     own_fence(host, claim)?;
     Err(FenceError::Overtaken)
 }
@@ -140,7 +140,7 @@ pub async fn revert(
         fence => Ok(fence.map(|fence| fence.name)),
     };
     fenced_for()?;
-    host.catch_up().await.map_err(FenceError::Unknown)?;
+    host.catch_up().await?;
     let number = host.applied_lineage().fence_number;
     let was_fenced = fenced_for()?.is_some();
     // Planted: revert-needs-a-fence.
@@ -149,7 +149,7 @@ pub async fn revert(
         return Ok(false);
     }
     let change = ChangeFence { action: FenceAction::Lift.into(), number, ..ChangeFence::default() };
-    host.change_fence(change).await.map_err(FenceError::Unknown)?;
+    host.change_fence(change).await?;
     // A replica may have raised the next fence at once.
     fenced_for()?.map_or(Ok(was_fenced), |name| Err(FenceError::FencedForOther(name)))
 }

@@ -12,7 +12,7 @@ use controllers::membership::ids::cluster_id;
 use tls::Listener;
 use tokio::sync::watch;
 
-use crate::bootstrap::first_start::initial_members;
+use crate::bootstrap::first_start::{MemberIdError, initial_members};
 use crate::config::ClusterState;
 use crate::controller_host::PeerClient;
 
@@ -59,11 +59,22 @@ pub enum Joined {
     Moved(Vec<String>),
 }
 
+/// Why a machine cannot begin to search for its cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum JoinError {
+    /// The addresses of the initial members give no valid IDs.
+    #[error(transparent)]
+    MemberId(#[from] MemberIdError),
+    /// The process cannot draw the number that identifies it in probes.
+    #[error("cannot get a random number from the operating system: {0}")]
+    Random(getrandom::Error),
+}
+
 /// Waits, without a timeout, until this machine can bootstrap a cluster or has joined one. Responds to the other machines on `listeners` meanwhile.
 ///
 /// # Errors
 /// Two initial members have the same address, or the system's random number generator has failed.
-pub async fn find_cluster(config: &JoinConfig, listeners: Vec<Listener>) -> Result<Joined, String> {
+pub async fn find_cluster(config: &JoinConfig, listeners: Vec<Listener>) -> Result<Joined, JoinError> {
     let bootstrapping = &config.addresses[..config.initial_member_count];
     let by_address = bootstrapping.iter().map(|url| (url.clone(), vec![url.clone()])).collect();
     let ids: Vec<u64> = initial_members(&by_address, &config.token)?.into_keys().collect();
@@ -88,10 +99,9 @@ pub async fn find_cluster(config: &JoinConfig, listeners: Vec<Listener>) -> Resu
 ///
 /// # Errors
 /// The system's random number generator has failed.
-pub fn respond_to_probes(config: &JoinConfig, listeners: Vec<Listener>) -> Result<Applicant, String> {
+pub fn respond_to_probes(config: &JoinConfig, listeners: Vec<Listener>) -> Result<Applicant, JoinError> {
     let applicant = Applicant {
-        process: getrandom::u64()
-            .map_err(|error| format!("cannot get a random number from the operating system: {error}"))?,
+        process: getrandom::u64().map_err(JoinError::Random)?,
         name: config.name.clone(),
         addresses: config.addresses.clone(),
         guessed: config.guessed.clone(),

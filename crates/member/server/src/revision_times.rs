@@ -86,23 +86,39 @@ fn save(member: &Member) {
     }
 }
 
-/// The revision that was current at the Unix time `time`.
-///
-/// # Errors
-/// The member has no sample for that time. The message names the nearest times that it knows.
-pub fn revision_at(member: &Member, time: i64) -> Result<Found, String> {
-    member.time_index().sample(unix_time());
-    member.time_index().at(time).map_err(|(until, since)| {
-        let known = match (until.map(time_text), since.map(time_text)) {
+/// The member does not know which revision was current at a time. All fields are Unix times.
+#[derive(Debug, thiserror::Error)]
+#[error("this member does not know which revision was current at {}; {}", time_text(*.time), self.records())]
+pub struct UnknownTime {
+    /// The requested time.
+    time: i64,
+    /// The nearest earlier time that the member knows.
+    until: Option<i64>,
+    /// The nearest later time that the member knows.
+    since: Option<i64>,
+}
+
+impl UnknownTime {
+    /// Describes the member's records around the requested time.
+    fn records(&self) -> String {
+        match (self.until.map(time_text), self.since.map(time_text)) {
             (None, None) => "it has not recorded the time of any revision yet".to_owned(),
             (None, Some(since)) => format!("its records begin at {since}"),
             (Some(until), None) => format!("its records end at {until}"),
             (Some(until), Some(since)) => {
                 format!("its records have a gap from {until} to {since}, which another member may cover")
             }
-        };
-        format!("this member does not know which revision was current at {}; {known}", time_text(time))
-    })
+        }
+    }
+}
+
+/// The revision that was current at the Unix time `time`.
+///
+/// # Errors
+/// The member has no sample for that time. The message names the nearest times that it knows.
+pub fn revision_at(member: &Member, time: i64) -> Result<Found, UnknownTime> {
+    member.time_index().sample(unix_time());
+    member.time_index().at(time).map_err(|(until, since)| UnknownTime { time, until, since })
 }
 
 /// Takes a sample at each tick of the clock thread. On the leader, it also confirms the times up to which the index is complete.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use backup::{Parent, SavedLog};
 use controllers::Signing;
 use controllers::calls::{hashes, members};
-use controllers::recovery::survivors::{Compared, Reach, Survivor, Tail};
+use controllers::recovery::survivors::{Compared, Reach, ReadError, Survivor, Tail};
 use futures_util::future::join_all;
 use raft::{Entry, Index, Term};
 use replica::Link as _;
@@ -207,13 +207,14 @@ impl Survivor for Found<'_> {
         Some(Parent { timeline: log.timeline, index: log.end.index, revision: log.end.revision })
     }
 
-    async fn read(&self, after: Index) -> Result<Option<(Term, Vec<Entry>)>, String> {
+    async fn read(&self, after: Index) -> Result<Option<(Term, Vec<Entry>)>, ReadError> {
         match &self.log {
-            Log::Saved(log) => log.read(after).await.map_err(|error| error.to_string()),
-            Log::Withheld(why) => Err(why.clone()),
+            Log::Saved(log) => log.read(after).await.map_err(ReadError::Backups),
+            Log::Withheld(why) => Err(ReadError::Withheld(why.clone())),
             Log::AtPeer(network, url) => {
                 let log = log::request(network, url, Some(after), LATER_TIMEOUT).await;
-                log.map_err(|error| error.to_string())?.entries_after(after)
+                let log = log.map_err(|error| ReadError::Request(error.to_string()))?;
+                log.entries_after(after).map_err(ReadError::Request)
             }
         }
     }

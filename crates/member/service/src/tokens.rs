@@ -24,7 +24,7 @@ pub enum AuthTokenError {
     InvalidOptions,
     /// The method or the keys of signed tokens cannot be used.
     #[error("{0}")]
-    Jwt(String),
+    Jwt(auth::JwtError),
 }
 
 impl AuthToken {

@@ -13,16 +13,27 @@ use super::endpoint::Endpoint;
 /// The longest body that is read.
 const LONGEST: u64 = 16 << 20;
 
+/// Why no connection to an endpoint could be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum Unreachable {
+    /// The connection or its TLS handshake has failed. The text has the form of Go's dial errors.
+    #[error("{0}")]
+    Dial(String),
+    /// The endpoint in the first field has not accepted the connection within the dial timeout.
+    #[error("{0} does not respond within {1:?}")]
+    TimedOut(String, Duration),
+}
+
 /// Opens a connection and closes it.
 ///
 /// # Errors
 /// The endpoint cannot be reached.
-pub async fn reach(settings: &Settings, endpoint: &str) -> Result<(), String> {
+pub async fn reach(settings: &Settings, endpoint: &str) -> Result<(), Unreachable> {
     let target = Endpoint::parse(endpoint);
     let tls = target.is_secure(settings).then_some(&settings.tls);
     match timeout(settings.dial_timeout, target.dial(tls)).await {
-        Ok(dialled) => dialled.map(drop).map_err(|error| target.dial_error(&error)),
-        Err(_) => Err(format!("{endpoint} does not respond within {:?}", settings.dial_timeout)),
+        Ok(dialled) => dialled.map(drop).map_err(|error| Unreachable::Dial(target.dial_error(&error))),
+        Err(_) => Err(Unreachable::TimedOut(endpoint.to_owned(), settings.dial_timeout)),
     }
 }
 

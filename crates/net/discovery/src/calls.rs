@@ -123,7 +123,7 @@ impl Client {
             let settings = self.settings.at(endpoint);
             let connecting = async {
                 // This check fails at once, with the cause, if the endpoint cannot be reached.
-                web::reach(&settings, endpoint).await.map_err(Failure::Transient)?;
+                web::reach(&settings, endpoint).await.map_err(|error| Failure::Transient(error.to_string()))?;
                 client::Client::connect(&settings).await.map_err(|error| match error {
                     Error::Refused(status) if status.code() == tonic::Code::InvalidArgument => {
                         Failure::Denied(status.message().to_owned())

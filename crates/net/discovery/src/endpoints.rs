@@ -13,16 +13,24 @@ pub struct ClientEndpoint {
     pub record: Service,
 }
 
+/// Both SRV lookups for the clients of a domain have failed. The message is that of etcd's client.
+#[derive(Debug, thiserror::Error)]
+#[error("dns lookup errors: {https} and {http}")]
+pub struct LookupError {
+    https: dns::Failure,
+    http: dns::Failure,
+}
+
 /// The client URLs of `domain`, from the services `_etcd-client-ssl._tcp` and `_etcd-client._tcp`. A suffix is added to the
 /// name of the service as `-suffix`.
 ///
 /// # Errors
-/// Neither service has records. The text is that of etcd's client.
+/// Neither service has records.
 pub async fn client_endpoints(
     resolver: &Resolver,
     domain: &str,
     suffix: &str,
-) -> Result<Vec<ClientEndpoint>, String> {
+) -> Result<Vec<ClientEndpoint>, LookupError> {
     let suffix = if suffix.is_empty() { String::new() } else { format!("-{suffix}") };
     let (mut found, mut errors) = (Vec::new(), Vec::new());
     for (scheme, service) in [("https", "etcd-client-ssl"), ("http", "etcd-client")] {
@@ -32,11 +40,11 @@ pub async fn client_endpoints(
                 let host = if host.contains(':') { format!("[{host}]") } else { host };
                 ClientEndpoint { url: format!("{scheme}://{host}:{}", record.port), record }
             })),
-            Err(failure) => errors.push(failure.to_string()),
+            Err(failure) => errors.push(failure),
         }
     }
-    match &errors[..] {
-        [https, http] => Err(format!("dns lookup errors: {https} and {http}")),
+    match <[_; 2]>::try_from(errors) {
+        Ok([https, http]) => Err(LookupError { https, http }),
         _ => Ok(found),
     }
 }

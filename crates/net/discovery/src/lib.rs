@@ -20,7 +20,7 @@ mod settings;
 mod srv;
 
 pub use dns::{Resolver, Service};
-pub use endpoints::{ClientEndpoint, client_endpoints};
+pub use endpoints::{ClientEndpoint, LookupError, client_endpoints};
 pub use service::{Error, join};
 pub use settings::Settings;
 pub use srv::{Advertised, SrvMembers, by_srv};

@@ -27,3 +27,17 @@ mod verified;
 pub use private::{Locked, PrivateKey};
 pub use public::{Algorithm, Hash, Kind, PublicKey, algorithm_name};
 pub use verified::VerifiedSignatures;
+
+/// Why a file gives no usable key.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyError {
+    /// The file has no key of the wanted kind. The text describes what it contains instead.
+    #[error("{0}")]
+    Missing(String),
+    /// The private key is encrypted.
+    #[error("{Locked}")]
+    Locked,
+    /// The key is damaged, or of a type that is not supported, as the text explains.
+    #[error("{0}")]
+    Unusable(String),
+}

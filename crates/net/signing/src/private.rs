@@ -15,6 +15,7 @@ use rsa::pkcs1::der::asn1::UintRef;
 use rsa::pkcs1::{DecodeRsaPrivateKey as _, RsaPublicKey};
 use rsa::traits::PublicKeyParts as _;
 
+use crate::KeyError;
 use crate::der::{self, CONTEXT_0, INTEGER, OBJECT, OCTETS, SEQUENCE};
 use crate::pem::{self, Block};
 use crate::public::{self, Algorithm, Hash, Kind, PublicKey};
@@ -60,16 +61,16 @@ impl PrivateKey {
     ///
     /// # Errors
     /// The file has no private key. The message describes what it contains, and what to do.
-    pub fn read_all(file: &[u8]) -> Result<Vec<Result<PrivateKey, String>>, String> {
+    pub fn read_all(file: &[u8]) -> Result<Vec<Result<PrivateKey, KeyError>>, KeyError> {
         let blocks = pem::blocks(file);
-        let found: Vec<Result<PrivateKey, String>> = blocks
+        let found: Vec<Result<PrivateKey, KeyError>> = blocks
             .iter()
             .filter_map(|block| match block.kind {
                 pem::Kind::PrivateKey => Some(match &block.der {
-                    Some(der) => PrivateKey::read(der),
-                    None => Err("the PEM block of the private key is damaged".to_owned()),
+                    Some(der) => PrivateKey::read(der).map_err(KeyError::Unusable),
+                    None => Err(KeyError::Unusable("the PEM block of the private key is damaged".to_owned())),
                 }),
-                pem::Kind::Locked => Some(Err(Locked.to_string())),
+                pem::Kind::Locked => Some(Err(KeyError::Locked)),
                 _ => None,
             })
             .collect();
@@ -77,7 +78,7 @@ impl PrivateKey {
             return Ok(found);
         }
         const NONE: &str = "failed to find any PEM data in key input";
-        Err(match blocks.first() {
+        let contents = match blocks.first() {
             // Go's message.
             Some(Block { kind: pem::Kind::Certificate, .. }) => {
                 "found a certificate rather than a key in the PEM for the private key".to_owned()
@@ -90,17 +91,18 @@ impl PrivateKey {
             Some(Block { kind, .. }) => format!("{NONE}: the file contains {kind}, but no private key"),
             None => match pem::explain(file) {
                 Some(why) => format!("{NONE}: {why}"),
-                None if file.first() == Some(&SEQUENCE) => return Ok(vec![PrivateKey::read(file)]),
+                None if file.first() == Some(&SEQUENCE) => return Ok(vec![PrivateKey::read(file).map_err(KeyError::Unusable)]),
                 None => NONE.to_owned(),
-            },
-        })
+                            },
+                        };
+                        Err(KeyError::Missing(contents))
     }
 
     /// Parses a key in DER: PKCS #8, PKCS #1 or SEC 1, whatever the label of the block was.
     ///
     /// # Errors
     /// The key is invalid or not supported. The message has the reason and the remedy.
-    pub fn read(der: &[u8]) -> Result<PrivateKey, String> {
+    fn read(der: &[u8]) -> Result<PrivateKey, String> {
         let values = der::children(der).ok_or(DAMAGED)?;
         match values.as_slice() {
             // PKCS #8, whose algorithm identifiers are those of RSA, elliptic curves and Ed25519 in the first three arms.

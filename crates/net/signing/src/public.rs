@@ -12,6 +12,7 @@ use rsa::pkcs1::DecodeRsaPublicKey as _;
 use rsa::{Pkcs1v15Sign, Pss};
 use sha2::{Digest, Sha256, Sha384, Sha512};
 
+use crate::KeyError;
 use crate::der::{self, BITS, CONTEXT_0, INTEGER, OBJECT, SEQUENCE};
 use crate::pem::{self, Block};
 
@@ -157,22 +158,22 @@ impl PublicKey {
     ///
     /// # Errors
     /// The file has no valid public key. The message describes what it contains instead.
-    pub fn read_file(file: &[u8]) -> Result<PublicKey, String> {
-        const DAMAGED: &str = "the public key is damaged";
+    pub fn read_file(file: &[u8]) -> Result<PublicKey, KeyError> {
+        let damaged = || KeyError::Unusable("the public key is damaged".to_owned());
         let is_public = |block: &&Block| matches!(block.kind, pem::Kind::Certificate | pem::Kind::PublicKey);
         let blocks = pem::blocks(file);
         let Some(block) = blocks.iter().find(is_public) else {
-            return Err(match blocks.first() {
+            return Err(KeyError::Missing(match blocks.first() {
                 Some(block) => format!("the file contains {}, but no public key", block.kind),
                 None => pem::explain(file).unwrap_or("the file contains no PEM data").to_owned(),
-            });
+                            }));
         };
-        let der = block.der.as_ref().ok_or(DAMAGED)?;
-        let values = der::children(der).ok_or(DAMAGED)?;
+        let der = block.der.as_ref().ok_or_else(damaged)?;
+        let values = der::children(der).ok_or_else(damaged)?;
         let key = match (block.kind, values.as_slice()) {
             (pem::Kind::Certificate, [(SEQUENCE, signed), ..]) => {
                 // The public key is the fifth sequence, after the algorithm, the issuer, the validity and the subject.
-                let signed = der::inside(signed).ok_or(DAMAGED)?;
+                let signed = der::inside(signed).ok_or_else(damaged)?;
                 signed
                     .iter()
                     .filter(|(tag, _)| *tag == SEQUENCE)
@@ -188,7 +189,7 @@ impl PublicKey {
             }
             _ => None,
         };
-        key.ok_or_else(|| DAMAGED.to_owned())
+        key.ok_or_else(damaged)
     }
 
     /// Verifies a signature.

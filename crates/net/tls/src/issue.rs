@@ -65,7 +65,7 @@ impl Signer<'_> {
         name: &str,
         holder: Holder<'_>,
         replace: bool,
-        record: impl FnOnce(Issued) -> Result<(), String>,
+        record: impl FnOnce(Issued) -> Result<(), Error>,
     ) -> Result<Vec<PathBuf>, Error> {
         let files = [dir.join(format!("{name}.crt")), dir.join(format!("{name}.key"))];
         // The names of both CAs are reserved, whichever signs this certificate. Some file systems ignore case.
@@ -99,7 +99,7 @@ impl Signer<'_> {
         let (issuer, mut made) = load_or_create_ca(self.ca_dir, holder)?;
         let key = KeyPair::generate().map_err(wrong)?;
         let certificate = params.signed_by(&key, &issuer).map_err(wrong)?;
-        Certificate::read(certificate.der()).map(Issued).and_then(record).map_err(Error::Settings)?;
+        record(Issued(Certificate::read(certificate.der()).map_err(Error::Settings)?))?;
         write(&files[1], &key.serialize_pem(), 0o600, replace)?;
         write(&files[0], &certificate.pem(), 0o644, replace)?;
         made.extend(files);

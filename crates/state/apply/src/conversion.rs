@@ -195,7 +195,7 @@ impl Membership {
     ///
     /// # Errors
     /// The replayed and the stored configuration differ, and it is not known which one etcd uses. The message lists both.
-    pub fn confirmed(self, stored: &StoredMembers) -> Result<Membership, String> {
+    pub fn confirmed(self, stored: &StoredMembers) -> Result<Membership, ConfigurationMismatch> {
         let Some(conf_state) = stored.conf_state.as_ref().filter(|_| self.changed_in.is_some()) else {
             return Ok(self);
         };
@@ -210,14 +210,14 @@ impl Membership {
         {
             return Ok(stored.membership());
         }
-        Err(format!("replaying its WAL gives {replayed}, but its database has {recorded}"))
+        Err(ConfigurationMismatch { replayed, recorded })
     }
 
     /// Checks that this version can apply the next entry.
     ///
     /// # Errors
     /// The reason why it cannot.
-    pub fn admits(&self, entry: &Entry) -> Result<(), String> {
+    pub fn admits(&self, entry: &Entry) -> Result<(), crate::UnsupportedEntry> {
         crate::machine::admit(entry, &self.cluster)
     }
 
@@ -225,6 +225,14 @@ impl Membership {
     pub fn version(&self) -> Option<&str> {
         self.cluster.version.as_deref()
     }
+}
+
+/// The Raft configuration that etcd's WAL gives differs from the one in its database.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("replaying its WAL gives {replayed}, but its database has {recorded}")]
+pub struct ConfigurationMismatch {
+    replayed: String,
+    recorded: String,
 }
 
 fn describe(conf_state: &ConfState) -> String {

@@ -308,27 +308,45 @@ impl Machine {
     }
 }
 
+/// The part of an entry that this version cannot apply. Each message is a noun phrase.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UnsupportedEntry {
+    /// The kind of the Raft entry.
+    #[error("a Raft entry of an unsupported type")]
+    Kind,
+    /// The request in a normal entry, as the text describes it.
+    #[error("{0}")]
+    Request(String),
+    /// The encoding of a membership change.
+    #[error("data that cannot be decoded as a membership change")]
+    ChangeEncoding,
+    /// The type of a membership change.
+    #[error("a membership change of the unknown type {0}")]
+    ChangeType(i32),
+    /// The content of a membership change, as the text describes it.
+    #[error("{0}")]
+    ChangeContent(&'static str),
+}
+
 /// Checks that this version can apply an entry which another member proposes. Once it is in the log, every
 /// member that cannot apply it stops.
 ///
 /// # Errors
 /// The reason why it must not enter the log.
-pub fn admit(entry: &Entry, cluster: &Cluster) -> Result<(), String> {
+pub fn admit(entry: &Entry, cluster: &Cluster) -> Result<(), UnsupportedEntry> {
     match entry.kind {
         EntryKind::Normal if entry.data.is_empty() => Ok(()),
-        EntryKind::Normal => command::read(&entry.data)?.command.fits_etcd(),
+        EntryKind::Normal => command::read(&entry.data).and_then(|request| request.command.fits_etcd()).map_err(UnsupportedEntry::Request),
         EntryKind::ConfChange => match cluster.clone().change(&read_change(&entry.data)?) {
             Ok(_) | Err(ChangeError::Rejected(_)) => Ok(()),
-            Err(ChangeError::NotUnderstood(what)) => Err(what.to_owned()),
+            Err(ChangeError::NotUnderstood(what)) => Err(UnsupportedEntry::ChangeContent(what)),
         },
-        EntryKind::ConfChangeV2 | EntryKind::Unknown(_) => {
-            Err("a Raft entry of an unsupported type".to_owned())
-        }
+        EntryKind::ConfChangeV2 | EntryKind::Unknown(_) => Err(UnsupportedEntry::Kind),
     }
 }
 
-pub(crate) fn not_understood(entry: &Entry, what: impl Into<String>) -> Failure {
-    Failure::NotUnderstood { index: entry.index, term: entry.term, what: what.into() }
+pub(crate) fn not_understood(entry: &Entry, what: impl ToString) -> Failure {
+    Failure::NotUnderstood { index: entry.index, term: entry.term, what: what.to_string() }
 }
 
 /// The configuration change without effect that raft gets in place of a rejected one.
@@ -340,12 +358,12 @@ fn no_change(id: u64) -> ConfChange {
 ///
 /// # Errors
 /// What this version cannot read.
-pub fn read_change(data: &[u8]) -> Result<ConfChange, String> {
+pub fn read_change(data: &[u8]) -> Result<ConfChange, UnsupportedEntry> {
     let change = api::raftpb::ConfChange::decode(data)
-        .map_err(|_| "data that cannot be decoded as a membership change")?;
+        .map_err(|_| UnsupportedEntry::ChangeEncoding)?;
     let number = change.r#type.unwrap_or_default();
     let kind = api::raftpb::ConfChangeType::try_from(number)
-        .map_err(|_| format!("a membership change of the unknown type {number}"))?;
+        .map_err(|_| UnsupportedEntry::ChangeType(number))?;
     let kind = match kind {
         api::raftpb::ConfChangeType::ConfChangeAddNode => ChangeKind::AddNode,
         api::raftpb::ConfChangeType::ConfChangeRemoveNode => ChangeKind::RemoveNode,

@@ -23,9 +23,29 @@ use crate::error::Error;
 const TTL: i128 = 300 * SECOND;
 const SECOND: i128 = 1_000_000_000;
 
-const INVALID: &str = "auth: invalid auth options";
-const MISSING: &str = "auth: missing key data";
-const MISMATCH: &str = "auth: public and private keys don't match";
+/// Why the options of `--auth-token jwt` cannot be used. The messages are etcd's, except that of `UnusableKey`.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum JwtError {
+    /// The method or the time to live is invalid, or a file cannot be read.
+    #[error("auth: invalid auth options")]
+    InvalidOptions,
+    /// The options name no key that the method could use.
+    #[error("auth: missing key data")]
+    MissingKey,
+    /// The two keys are not a pair.
+    #[error("auth: public and private keys don't match")]
+    KeyMismatch,
+    /// A file has no key of the kind that the method needs.
+    #[error("auth: a key cannot be read, or is not valid for {method}: {path}: {why}")]
+    UnusableKey {
+        /// The signing method, such as `RS256`.
+        method: &'static str,
+        /// The path of the file.
+        path: String,
+        /// What is wrong with the file's content.
+        why: String,
+    },
+}
 
 /// Signs and checks tokens.
 #[derive(Clone)]
@@ -88,54 +108,54 @@ impl Jwt {
     /// Reads the options of `--auth-token jwt`; `read` reads the files that they name.
     ///
     /// # Errors
-    /// The reason, with etcd's text where it has one.
+    /// An option or a key is invalid.
     pub fn new(
         options: &[(&str, &str)],
         read: impl Fn(&str) -> std::io::Result<Vec<u8>>,
-    ) -> Result<Jwt, String> {
+    ) -> Result<Jwt, JwtError> {
         let given = |name: &str| {
             options.iter().find(|(known, value)| *known == name && !value.is_empty()).map(|(_, value)| *value)
         };
         let ttl = given("ttl")
-            .map_or(Ok(TTL), |ttl| go_compat::duration::parse(ttl).map(i128::from).map_err(|_| INVALID))?;
-        let file = |name: &str| given(name).map(|path| read(path).map_err(|_| INVALID)).transpose();
+            .map_or(Ok(TTL), |ttl| go_compat::duration::parse(ttl).map(i128::from).map_err(|_| JwtError::InvalidOptions))?;
+        let file = |name: &str| given(name).map(|path| read(path).map_err(|_| JwtError::InvalidOptions)).transpose();
         let (public, private) = (file("pub-key")?, file("priv-key")?);
         let (public, private) = (public.filter(|key| !key.is_empty()), private.filter(|key| !key.is_empty()));
         let method =
-            METHODS.iter().find(|method| Some(method.name) == given("sign-method")).ok_or(INVALID)?;
+            METHODS.iter().find(|method| Some(method.name) == given("sign-method")).ok_or(JwtError::InvalidOptions)?;
         let (kind, algorithm) = match method.family {
             Family::Hmac(algorithm) => {
-                let key = ring::hmac::Key::new(algorithm, &private.ok_or(MISSING)?);
+                let key = ring::hmac::Key::new(algorithm, &private.ok_or(JwtError::MissingKey)?);
                 let verifier = Verifier::Hmac(key.clone());
                 return Ok(Jwt(Arc::new(Inner { method, signer: Some(Signer::Hmac(key)), verifier, ttl })));
             }
             Family::Pair(kind, algorithm) => (kind, algorithm),
         };
         let unreadable = |option: &str, why: String| {
-            let path = given(option).unwrap_or_default();
-            format!("auth: a key cannot be read, or is not valid for {}: {path}: {why}", method.name)
+            let path = given(option).unwrap_or_default().to_owned();
+            JwtError::UnusableKey { method: method.name, path, why }
         };
         let check = |public: &PublicKey| {
             let is_fit = public.kind == kind;
             if is_fit { Ok(()) } else { Err("wrong key type".to_owned()) }
         };
         let public = public.map(|file| {
-            let key = PublicKey::read_file(&file)?;
+            let key = PublicKey::read_file(&file).map_err(|error| error.to_string())?;
             check(&key).map(|()| key)
         });
         let public = public.transpose().map_err(|why| unreadable("pub-key", why))?;
         let private = private.map(|file| {
-            let first = PrivateKey::read_all(&file)?.into_iter().next();
-            let key = first.ok_or("the file contains no key")??;
+            let first = PrivateKey::read_all(&file).map_err(|error| error.to_string())?.into_iter().next();
+            let key = first.ok_or("the file contains no key")?.map_err(|error| error.to_string())?;
             check(key.public()).map(|()| key)
         });
         let private = private.transpose().map_err(|why| unreadable("priv-key", why))?;
         if let (Some(public), Some(private)) = (&public, &private)
             && public != private.public()
         {
-            return Err(MISMATCH.to_owned());
+            return Err(JwtError::KeyMismatch);
         }
-        let known = private.as_ref().map(|private| private.public().clone()).or(public).ok_or(MISSING)?;
+        let known = private.as_ref().map(|private| private.public().clone()).or(public).ok_or(JwtError::MissingKey)?;
         let signer = private.map(|private| Signer::Pair(private, algorithm));
         let verifier = Verifier::Pair(known, algorithm, VerifiedSignatures::default());
         Ok(Jwt(Arc::new(Inner { method, signer, verifier, ttl })))

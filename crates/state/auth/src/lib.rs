@@ -54,7 +54,7 @@ mod user_row;
 pub use caller::{Access, Caller};
 pub use error::Error;
 pub use identity::{Identity, Readable};
-pub use jwt::Jwt;
+pub use jwt::{Jwt, JwtError};
 pub use plain_password::hash_plain_password;
 pub use range::{Ranges, is_grantable};
 pub use shared::{Auth, Revocation};

@@ -15,7 +15,7 @@ fn read(name: &str) -> std::io::Result<Vec<u8>> {
 }
 
 fn jwt(options: &[(&str, &str)]) -> Result<Jwt, String> {
-    Jwt::new(options, read)
+    Jwt::new(options, read).map_err(|error| error.to_string())
 }
 
 fn both(method: &str, private: &str, public: &str) -> (Jwt, Jwt) {
@@ -227,7 +227,7 @@ fn keys_of_all_forms_sign_tokens() {
         let warns = signs.weakness().is_some_and(|warning| warning.contains("not constant-time"));
         assert_eq!(warns, private.starts_with("rsa"), "{private}");
     }
-    let locked = Jwt::new(&[("sign-method", "ES256"), ("priv-key", "locked.key")], data).unwrap_err();
+    let locked = Jwt::new(&[("sign-method", "ES256"), ("priv-key", "locked.key")], data).unwrap_err().to_string();
     assert!(locked.contains("locked.key") && locked.contains("openssl pkey"), "{locked}");
 }
 
@@ -250,7 +250,7 @@ fn damaged_keys_are_refused() {
                     continue;
                 }
                 match Jwt::new(&pair, |name| if name == file { Ok(changed.clone()) } else { read(name) }) {
-                    Err(error) => assert!(error.ends_with("keys don't match"), "{file} at {at}: {error}"),
+                    Err(error) => assert!(error.to_string().ends_with("keys don't match"), "{file} at {at}: {error}"),
                     Ok(jwt) => {
                         let token = jwt.sign("ann", 7, NOW).unwrap_or_default();
                         assert!(checks.caller(&token, NOW).is_some(), "{file} at {at}");

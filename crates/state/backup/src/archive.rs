@@ -134,7 +134,7 @@ impl Archive {
         let (term, conf_state) = (meta.term.0, hex(&meta.conf_state.encode()));
         let stamp = chrono::DateTime::from_timestamp(time, 0).unwrap_or_default().format("%Y%m%dT%H%M%SZ");
         let name = format!("{FULLS}/{index:020}-{term:010}-{stamp}-{unique:016x}.db");
-        let pieces = stream::poll_fn(move |context| pieces.poll_recv(context)).map_err(Error::Local);
+        let pieces = stream::poll_fn(move |context| pieces.poll_recv(context));
         // Only full backups are paced. Increments have to keep up with the clients' writes.
         let pieces = pieces.inspect_ok(|piece| pace::worked(piece.len()));
         let (sha256, stored) = self.write(&name, size, pieces).await?;
@@ -217,7 +217,7 @@ impl Archive {
             };
             let encoded = encoded.await;
             if let Err(error) = &encoded {
-                let _ = send.send(Err(error.to_string())).await;
+                let _ = send.send(Err(Error::local(error))).await;
             }
             encoded
         };

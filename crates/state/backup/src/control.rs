@@ -82,6 +82,20 @@ pub(crate) fn conflict_text(other: Id) -> String {
     )
 }
 
+/// Why a request to the backup writer has not produced a backup.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RequestError {
+    /// The writer has responded with this reason: the member does not lead, or the backup has failed.
+    #[error("{0}")]
+    NotWritten(String),
+    /// The writer has exited, with the cause that was passed to [`Control::fail`].
+    #[error("{0}")]
+    WriterExited(String),
+    /// The writer was told to wind down.
+    #[error("the member is stopping")]
+    Stopping,
+}
+
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, String>>;
 
 #[derive(Debug, Default)]
@@ -148,7 +162,7 @@ impl Control {
     ///
     /// # Errors
     /// The member does not lead, or the backup failed.
-    pub async fn back_up(&self) -> Result<Full, String> {
+    pub async fn back_up(&self) -> Result<Full, RequestError> {
         self.request(|state| &mut state.fulls).await
     }
 
@@ -156,7 +170,7 @@ impl Control {
     ///
     /// # Errors
     /// The member does not lead, or the backup failed.
-    pub async fn start_over(&self) -> Result<Full, String> {
+    pub async fn start_over(&self) -> Result<Full, RequestError> {
         self.request(|state| {
             state.may_start_over = true;
             &mut state.fulls
@@ -168,23 +182,23 @@ impl Control {
     ///
     /// # Errors
     /// The member does not lead, or the backup failed.
-    pub async fn flush(&self) -> Result<(), String> {
+    pub async fn flush(&self) -> Result<(), RequestError> {
         self.request(|state| &mut state.flushes).await
     }
 
-    async fn request<T>(&self, queue: impl FnOnce(&mut State) -> &mut Vec<Reply<T>>) -> Result<T, String> {
+    async fn request<T>(&self, queue: impl FnOnce(&mut State) -> &mut Vec<Reply<T>>) -> Result<T, RequestError> {
         let (reply, result) = oneshot::channel();
         match &mut *self.state.lock() {
-            State { fault: Some(fault), .. } => return Err(fault.clone()),
+            State { fault: Some(fault), .. } => return Err(RequestError::WriterExited(fault.clone())),
             state => queue(state).push(reply),
         }
         self.wake.notify_one();
         let stopped =
-            || Err(self.state.lock().fault.clone().unwrap_or_else(|| "the member is stopping".to_owned()));
+            || self.state.lock().fault.clone().map_or(RequestError::Stopping, RequestError::WriterExited);
         tokio::select! {
             biased;
-            result = result => result.unwrap_or_else(|_| stopped()),
-            () = self.winding_down() => stopped(),
+            result = result => result.map_err(|_| stopped())?.map_err(RequestError::NotWritten),
+            () = self.winding_down() => Err(stopped()),
         }
     }
 
@@ -231,7 +245,7 @@ mod tests {
     async fn a_failed_writer_returns_its_error_to_every_caller() {
         let control = Control::default();
         control.fail("a panic");
-        assert_eq!(control.back_up().await, Err("a panic".to_owned()));
+        assert_eq!(control.back_up().await.map_err(|error| error.to_string()), Err("a panic".to_owned()));
         assert_eq!((control.status().problem().as_deref(), control.status().failures), (Some("a panic"), 1));
     }
 }

@@ -47,7 +47,8 @@ impl Error {
         Error::Damaged { name: name.to_owned(), why: why.to_string() }
     }
 
-    pub(crate) fn local(error: impl fmt::Display) -> Error {
+    /// An [`Error::Local`] with the message of `error`.
+    pub fn local(error: impl fmt::Display) -> Error {
         Error::Local(error.to_string())
     }
 

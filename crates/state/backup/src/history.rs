@@ -58,13 +58,13 @@ impl History {
         self.timeline.extent().0
     }
 
-    /// The revision that was current at a time. The inner error says why that is not known.
+    /// The revision that was current at a time. None if the backups do not record that.
     ///
     /// # Errors
     /// The bucket failed.
-    pub async fn revision_at(&self, time: i64) -> Result<Result<i64, String>, Error> {
+    pub async fn revision_at(&self, time: i64) -> Result<Option<i64>, Error> {
         let state = times::state_at(&self.archive, &self.timeline, time, &self.defects).await?;
-        Ok(state.map(|state| state.revision))
+        Ok(state.ok().map(|state| state.revision))
     }
 
     /// The states at the ends of all objects, in no order.

@@ -149,7 +149,7 @@ pub use attempts::Job;
 pub use catalog::Catalog;
 pub use changes::Changes;
 pub use choice::{Choice, Caveat, Store, described};
-pub use control::{Control, Status};
+pub use control::{Control, RequestError, Status};
 pub use datadir::{Failover, Origin};
 pub use error::Error;
 pub use extract::{KeyFilter, get, preview};

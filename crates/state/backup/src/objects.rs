@@ -125,7 +125,7 @@ impl std::fmt::Debug for Objects {
 }
 
 /// The pieces of an object that is being made.
-pub type Pieces = mpsc::Receiver<Result<Bytes, String>>;
+pub type Pieces = mpsc::Receiver<Result<Bytes, Error>>;
 
 impl Objects {
     /// The folder at a URL: `file:///srv/backups`, `s3://bucket/path?endpoint=…&region=…`, `gs://bucket/path` or
@@ -381,6 +381,7 @@ impl Objects {
         self.require_writable().await?;
         if let Some(dir) = &self.dir {
             let pieces = std::iter::from_fn(move || pieces.blocking_recv());
+            let pieces = pieces.map(|piece| piece.map_err(|error| error.to_string()));
             let written = put_file(dir.join(name), self.marker_file(), size, pieces).await;
             return self.require_marker().await.and(written);
         }
@@ -764,7 +765,7 @@ impl Content<'_> {
         let mut part = BytesMut::with_capacity(length);
         while part.len() < length {
             if self.rest.is_empty() {
-                let piece = self.pieces.recv().await.transpose().map_err(Error::Local)?;
+                let piece = self.pieces.recv().await.transpose()?;
                 self.received += piece.as_ref().map_or(0, |piece| piece.len() as u64);
                 let Content { name, size, received, .. } = *self;
                 // A producer that stops early must not leave a truncated object.

@@ -104,19 +104,19 @@ pub trait Source: Send + Sync {
         after: Index,
         upto: Index,
         bytes: usize,
-    ) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, String>> + Send;
+    ) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, Error>> + Send;
 
     /// Reads like [`Source::read_log`], but from the committed entries of the other connected members. This member lacks entries that the backups still need if it is new, or has installed a snapshot. An error means that a member may have the entries, but has not responded.
     fn read_log_of_peers(
         &self,
         _after: Index,
         _upto: Index,
-    ) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, String>> + Send {
+    ) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, Error>> + Send {
         async { Ok(None) }
     }
 
     /// Starts a snapshot of the member's state, for a full backup.
-    fn take(&self) -> impl Future<Output = Result<PendingFull, String>> + Send;
+    fn take(&self) -> impl Future<Output = Result<PendingFull, Error>> + Send;
 
     /// Restores a route in the background with [`crate::replay_for_drill`], and compares the result with the member's own state.
     fn drill(&self, archive: &Archive, route: Route) -> impl Future<Output = Result<(), Error>>;
@@ -158,12 +158,12 @@ pub(crate) async fn read_log(
 ) -> Result<Option<(Term, Vec<Entry>)>, Error> {
     let needed = after + 1;
     for _ in 0..100 {
-        match source.read_log(Index(after), Index(upto), bytes).await.map_err(Error::Local)? {
+        match source.read_log(Index(after), Index(upto), bytes).await? {
             Some((_, entries)) if entries.is_empty() => {
                 source.sleep(Duration::from_millis(50)).await;
             }
             None if !is_planted(Fault::ReadsOnlyOwnLog) => {
-                return source.read_log_of_peers(Index(after), Index(upto)).await.map_err(Error::Local);
+                return source.read_log_of_peers(Index(after), Index(upto)).await;
             }
             read => return Ok(read),
         }

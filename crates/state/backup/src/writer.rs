@@ -659,7 +659,7 @@ impl<S: Source> Writer<'_, S> {
             if let Some(change) = record {
                 record::commit(source, change, term).await?;
             }
-            let taken = source.take().await.map_err(Error::Local)?;
+            let taken = source.take().await?;
             let full = archive.write_full(taken, source.random()).await?;
             // The snapshot may include an entry that the member has not added to its time index yet.
             while source.moments().newest(0).index < full.index {

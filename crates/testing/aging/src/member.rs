@@ -147,7 +147,7 @@ impl Source for Host {
         after: Index,
         upto: Index,
         _: usize,
-    ) -> Result<Option<(Term, Vec<Entry>)>, String> {
+    ) -> Result<Option<(Term, Vec<Entry>)>, backup::Error> {
         let log = self.state.log.lock();
         let position = |index: Index| (index.0 + 1 - log[0].index.0) as usize;
         let term = match after.0.checked_sub(log[0].index.0) {
@@ -158,7 +158,7 @@ impl Source for Host {
         Ok(Some((term, log.range(position(after)..position(upto)).cloned().collect())))
     }
 
-    async fn take(&self) -> Result<PendingFull, String> {
+    async fn take(&self) -> Result<PendingFull, backup::Error> {
         self.state.flush();
         let taken = apply::snapshot::take(&self.state.backend).unwrap();
         let mut body = taken.write_to(Cursor::new(Vec::new())).unwrap();

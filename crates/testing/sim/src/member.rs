@@ -179,7 +179,7 @@ impl Member {
     /// # Errors
     /// The member must stop.
     pub fn apply(&self) -> Result<(), Stopped> {
-        engine::apply_waiting(self).map_err(Stopped)?;
+        engine::apply_waiting(self).map_err(|error| Stopped(error.to_string()))?;
         self.background.replace(Ok(()))
     }
 

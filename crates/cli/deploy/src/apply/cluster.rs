@@ -107,7 +107,7 @@ impl Cluster {
 
     async fn connect(&self, host: &str) -> Result<Client, String> {
         let endpoint = endpoints(&[host.to_owned()]);
-        client::web::reach(&self.settings, &endpoint).await?;
+        client::web::reach(&self.settings, &endpoint).await.map_err(|error| error.to_string())?;
         Client::connect(&self.settings.at(&endpoint)).await.map_err(|error| error.to_string())
     }
 

@@ -30,6 +30,17 @@ const SCRIPT: &str = concat!(
 /// An open session, or the reason why the machine cannot be used.
 pub(super) type SessionAttempt = Result<Session, String>;
 
+/// Why a session could not be opened.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OpenError {
+    /// The connection has failed, for the reason that `ssh` has printed. The run can go on without the machine.
+    #[error("{0}")]
+    Unreachable(String),
+    /// `ssh` cannot be run, or the login with sudo's password has failed. This ends the run, since more attempts could lock the account.
+    #[error("{0}")]
+    Fatal(String),
+}
+
 pub(super) struct Session {
     ssh: Child,
     /// The mutex is held for a whole request and its response, so that no keep-alive gets into the middle of an upload.
@@ -43,22 +54,22 @@ struct Pipes {
 }
 
 impl Session {
-    /// Opens a root shell on `host`, and prompts for sudo's password if `password` has none that works. An unreachable machine gives `Ok` with a failed attempt. An `Err`, as for a refused password, ends the whole run, since more attempts could lock the account.
+    /// Opens a root shell on `host`, and prompts for sudo's password if `password` has none that works. 
     pub(super) fn open(
         host: &str,
         user: &str,
         password: &mut Option<String>,
-    ) -> Result<SessionAttempt, String> {
-        let session = Session::spawn(host, user).map_err(|error| format!("cannot run ssh: {error}"))?;
+    ) -> Result<Session, OpenError> {
+        let session = Session::spawn(host, user).map_err(|error| OpenError::Fatal(format!("cannot run ssh: {error}")))?;
         let mut is_rejected = false;
         loop {
             let mark = session.pipes().receive();
             match mark {
                 Ok(("@password@", _)) if is_rejected && !io::stdin().is_terminal() => break,
                 Ok(("@password@", _)) => {}
-                Ok(_) => return Ok(session.begin()),
+                Ok(_) => return session.begin().map_err(OpenError::Unreachable),
                 Err(_) if is_rejected => break,
-                Err(why) => return Ok(Err(why)),
+                Err(why) => return Err(OpenError::Unreachable(why)),
             }
             if is_rejected || password.is_none() {
                 *password = ctl::prompt_password(&format!("Password for sudo on {host}: "))
@@ -67,14 +78,14 @@ impl Session {
             }
             let typed = password
                 .as_ref()
-                .ok_or(format!("sudo on {host} needs a password: type it, or pass it on standard input"))?;
-            session.pipes().send(format!("{typed}\n").as_bytes())?;
+                .ok_or_else(|| OpenError::Fatal(format!("sudo on {host} needs a password: type it, or pass it on standard input")))?;
+            session.pipes().send(format!("{typed}\n").as_bytes()).map_err(OpenError::Fatal)?;
             is_rejected = true;
         }
-        Err(format!(
+        Err(OpenError::Fatal(format!(
             "sudo on {host} has refused the password, or the user may not use sudo. Check the password and \
              --ssh-user"
-        ))
+        )))
     }
 
     fn spawn(host: &str, user: &str) -> io::Result<Session> {

@@ -142,7 +142,7 @@ impl Record {
         let is_revoked = |one: &Issued| self.is_listed(holder.ca_names().0, &one.serial().to_string());
         signer.issue(dir, name, holder, replace || earlier.first().is_some_and(is_revoked), |certificate| {
             self.add(&certificate, owners);
-            self.save()
+            self.save().map_err(tls::Error::Settings)
         })
     }
 

@@ -5,27 +5,50 @@ use std::collections::BTreeMap;
 use server::ClusterState;
 
 use super::Config;
-use super::url::{self, Scheme, Url};
+use super::url::{self, Scheme, Url, UrlError};
 
 /// The peer URLs of members by name, each list sorted.
 pub type Members = BTreeMap<String, Vec<Url>>;
+
+/// Why a member cannot start with an initial cluster. The messages are etcd's.
+#[derive(Debug, thiserror::Error)]
+pub enum ClusterError {
+    /// A peer URL is invalid.
+    #[error(transparent)]
+    Url(#[from] UrlError),
+    /// A peer URL is invalid, in the wording of a server that starts.
+    #[error("error setting up initial cluster: {0}")]
+    Setup(UrlError),
+    /// The cluster has no member with this name.
+    #[error("couldn't find local name {0:?} in the initial cluster configuration")]
+    NotListed(String),
+    /// The member advertises other URLs than the cluster has for it. The text names the difference.
+    #[error("{0}")]
+    OtherUrls(String),
+    /// A URL occurs twice. The fields are the word for the cluster, such as `initial`, and its members.
+    #[error("{0} cluster {members} has duplicate url", members = show(.1))]
+    DuplicateUrl(&'static str, Members),
+    /// An error whose likely cause is that the member has no name.
+    #[error("{0}; --name is empty")]
+    EmptyName(Box<ClusterError>),
+    /// An error whose likely cause is that the member's name, the second field, has a separator of the list.
+    #[error("{0}; --name must not contain , or = (it is {1:?})")]
+    SeparatorInName(Box<ClusterError>, String),
+}
 
 impl Config {
     /// Parses `initial_cluster` and checks that this member can bootstrap or join that cluster. May resolve host names.
     ///
     /// # Errors
     /// etcd's message for what is wrong.
-    pub fn initial_members(&self, initial_cluster: &str) -> Result<Members, String> {
+    pub fn initial_members(&self, initial_cluster: &str) -> Result<Members, ClusterError> {
         let name = &self.member.duties.name;
-        let with_cause = |message: String| match name.as_str() {
-            "" => format!("{message}; --name is empty"),
-            _ if name.contains([',', '=']) => {
-                format!("{message}; --name must not contain , or = (it is {name:?})")
-            }
-            _ => message,
+        let with_cause = |error: ClusterError| match name.as_str() {
+            "" => ClusterError::EmptyName(Box::new(error)),
+            _ if name.contains([',', '=']) => ClusterError::SeparatorInName(Box::new(error), name.clone()),
+            _ => error,
         };
-        let members = parse(initial_cluster)
-            .map_err(|message| with_cause(format!("error setting up initial cluster: {message}")))?;
+        let members = parse(initial_cluster).map_err(ClusterError::Setup).map_err(with_cause)?;
         // A member that joins was added to the cluster before, possibly with other URLs.
         let is_new = self.member.cluster_state == ClusterState::New;
         check(&members, name, is_new.then_some(&self.advertise_peer_urls)).map_err(with_cause)?;
@@ -37,18 +60,18 @@ impl Config {
 ///
 /// # Errors
 /// etcd's message for what is wrong.
-pub fn parse_initial(name: &str, initial_cluster: &str, advertised: &[Url]) -> Result<Members, String> {
+pub fn parse_initial(name: &str, initial_cluster: &str, advertised: &[Url]) -> Result<Members, ClusterError> {
     let members = parse(initial_cluster)?;
     check(&members, name, Some(advertised))?;
     Ok(members)
 }
 
-fn check(members: &Members, name: &str, advertised: Option<&[Url]>) -> Result<(), String> {
+fn check(members: &Members, name: &str, advertised: Option<&[Url]>) -> Result<(), ClusterError> {
     let Some(urls) = members.get(name) else {
-        return Err(format!("couldn't find local name {name:?} in the initial cluster configuration"));
+        return Err(ClusterError::NotListed(name.to_owned()));
     };
     if let Some(advertised) = advertised {
-        check_advertised(name, advertised, urls)?;
+        check_advertised(name, advertised, urls).map_err(ClusterError::OtherUrls)?;
     }
     check_unique(members, "initial")
 }
@@ -57,11 +80,11 @@ fn check(members: &Members, name: &str, advertised: Option<&[Url]>) -> Result<()
 ///
 /// # Errors
 /// etcd's message, in which `kind` names the cluster.
-pub fn check_unique(members: &Members, kind: &str) -> Result<(), String> {
+pub fn check_unique(members: &Members, kind: &'static str) -> Result<(), ClusterError> {
     let mut all: Vec<&str> = members.values().flatten().map(Url::as_str).collect();
     all.sort_unstable();
     match all.windows(2).any(|pair| pair[0] == pair[1]) {
-        true => Err(format!("{kind} cluster {} has duplicate url", show(members))),
+        true => Err(ClusterError::DuplicateUrl(kind, members.clone())),
         false => Ok(()),
     }
 }
@@ -114,7 +137,7 @@ fn resolved(urls: &[Url]) -> Vec<String> {
 ///
 /// # Errors
 /// etcd's message for an invalid URL.
-pub fn parse(text: &str) -> Result<Members, String> {
+pub fn parse(text: &str) -> Result<Members, UrlError> {
     let mut members = Members::new();
     for pair in text.split(',').filter(|pair| !pair.is_empty()) {
         let (name, url) = pair.split_once('=').unwrap_or((pair, ""));

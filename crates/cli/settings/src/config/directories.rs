@@ -26,6 +26,17 @@ pub struct Directories {
     pub wal: Option<PathBuf>,
 }
 
+/// Why the directories of a member cannot be determined. The texts name the paths and the remedy.
+#[derive(Debug, thiserror::Error)]
+pub enum DirectoriesError {
+    /// The settings lead to no single place.
+    #[error("{0}")]
+    Unresolved(String),
+    /// The member is in a place that an early release has chosen by mistake.
+    #[error("{0}")]
+    Misplaced(String),
+}
+
 impl Directories {
     /// The directories exactly as the flags spell them. Empty values select the defaults. Bytes that are not UTF-8 are encoded as in [`go_compat::text`].
     pub(super) fn written(data: &str, wal: &str, name: &str) -> Self {
@@ -46,11 +57,11 @@ impl Directories {
     ///
     /// # Errors
     /// Two places have a member, the member is in a place that an early release has chosen by mistake, or a path begins with `~` and `HOME` is not set.
-    pub fn of_command(data: &str, wal: &str, name: &str) -> Result<Self, String> {
+    pub fn of_command(data: &str, wal: &str, name: &str) -> Result<Self, DirectoriesError> {
         let (home, image) =
             (std::env::var("HOME").ok(), places::has_default_home().then_some(data.is_empty()));
-        let found = resolve(&[Self::written(data, wal, name)], None, home.as_deref(), image, &System::FILES)?;
-        misread::check(Some(&found.chosen), found.misread, &System::FILES)?;
+        let found = resolve(&[Self::written(data, wal, name)], None, home.as_deref(), image, &System::FILES).map_err(DirectoriesError::Unresolved)?;
+        misread::check(Some(&found.chosen), found.misread, &System::FILES).map_err(DirectoriesError::Misplaced)?;
         Ok(found.chosen)
     }
 

@@ -34,12 +34,35 @@ pub struct Url {
     text: String,
 }
 
+/// Why a text is not a valid URL. Each variant has the whole text, and etcd's message.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UrlError {
+    /// The text begins with a colon.
+    #[error("parse {0:?}: missing protocol scheme")]
+    NoScheme(String),
+    /// The part before the first colon cannot be a scheme, as in `127.0.0.1:2379`.
+    #[error("parse {0:?}: first path segment in URL cannot contain colon")]
+    ColonInPath(String),
+    /// The scheme is not a [`Scheme`].
+    #[error("URL scheme must be http, https, unix, or unixs: {0}")]
+    UnknownScheme(String),
+    /// The address has no port, or too many colons.
+    #[error("URL address does not have the form \"host:port\": {0}")]
+    NoPort(String),
+    /// A path, a query or a fragment follows the port.
+    #[error("URL must not contain a path: {0}")]
+    HasPath(String),
+    /// The port, which is the second field, is not a number up to 65535.
+    #[error("parse {0:?}: invalid port \":{1}\" after host")]
+    InvalidPort(String, String),
+}
+
 impl Url {
     /// Parses a URL. Surrounding blanks are ignored.
     ///
     /// # Errors
     /// etcd's message for what is wrong.
-    pub fn parse(text: &str) -> Result<Url, String> {
+    pub fn parse(text: &str) -> Result<Url, UrlError> {
         let text = text.trim();
         let (scheme, rest) = split_scheme(text)?;
         let (scheme, name) = match scheme.to_ascii_lowercase().as_str() {
@@ -47,7 +70,7 @@ impl Url {
             "https" => (Scheme::Https, "https"),
             "unix" => (Scheme::Unix, "unix"),
             "unixs" => (Scheme::Unixs, "unixs"),
-            _ => return Err(format!("URL scheme must be http, https, unix, or unixs: {text}")),
+            _ => return Err(UrlError::UnknownScheme(text.to_owned())),
         };
         let rest = rest.strip_prefix("//").unwrap_or("");
         let shown = format!("{name}://{rest}");
@@ -55,15 +78,15 @@ impl Url {
             return Ok(Url { scheme, host: rest.to_owned(), port: 0, text: shown });
         }
         let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
-        let no_port = || format!("URL address does not have the form \"host:port\": {text}");
+        let no_port = || UrlError::NoPort(text.to_owned());
         let (host, port) = split_host_port(authority).ok_or_else(no_port)?;
         if !path.is_empty() {
-            return Err(format!("URL must not contain a path: {text}"));
+            return Err(UrlError::HasPath(text.to_owned()));
         }
         let number = if port.is_empty() { Some(0) } else { port.parse().ok() };
         let port = match number {
             Some(number) if port.bytes().all(|digit| digit.is_ascii_digit()) => number,
-            _ => return Err(format!("parse {text:?}: invalid port \":{port}\" after host")),
+            _ => return Err(UrlError::InvalidPort(text.to_owned(), port.to_owned())),
         };
         Ok(Url { scheme, host: host.to_owned(), port, text: shown })
     }
@@ -72,8 +95,8 @@ impl Url {
     ///
     /// # Errors
     /// etcd's message for the first invalid URL.
-    pub fn parse_list(text: &str) -> Result<Vec<Url>, String> {
-        let mut urls = text.split(',').map(Url::parse).collect::<Result<Vec<Url>, String>>()?;
+    pub fn parse_list(text: &str) -> Result<Vec<Url>, UrlError> {
+        let mut urls = text.split(',').map(Url::parse).collect::<Result<Vec<Url>, UrlError>>()?;
         urls.sort_by(|a, b| a.text.cmp(&b.text));
         urls.dedup();
         Ok(urls)
@@ -142,9 +165,9 @@ impl Url {
 }
 
 impl TryFrom<String> for Url {
-    type Error = String;
+    type Error = UrlError;
 
-    fn try_from(text: String) -> Result<Url, String> {
+    fn try_from(text: String) -> Result<Url, UrlError> {
         Url::parse(&text)
     }
 }
@@ -174,7 +197,7 @@ pub fn parse_origin(text: &str) -> Result<String, String> {
     if matches!(text, "null" | "file://") {
         return Ok(text.to_owned());
     }
-    let (scheme, rest) = split_scheme(text)?;
+    let (scheme, rest) = split_scheme(text).map_err(|error| error.to_string())?;
     let authority = rest.strip_prefix("//").unwrap_or_default();
     let (host, port) = split_host_port(authority).unwrap_or((authority, "0"));
     let is_host = !host.is_empty() && !host.contains(['/', '?', '#', '@', '*', ' ']);
@@ -198,17 +221,17 @@ pub fn strings(urls: &[Url]) -> Vec<String> {
 }
 
 /// Splits a URL at the first colon. The scheme is empty if the text before the colon is not a valid scheme.
-fn split_scheme(text: &str) -> Result<(&str, &str), String> {
+fn split_scheme(text: &str) -> Result<(&str, &str), UrlError> {
     let Some((scheme, rest)) = text.split_once(':') else { return Ok(("", text)) };
     let mut letters = scheme.bytes();
     match letters.next() {
-        None => Err(format!("parse {text:?}: missing protocol scheme")),
+        None => Err(UrlError::NoScheme(text.to_owned())),
         Some(first) if first.is_ascii_alphabetic() => {
             let legal = letters.all(|c| c.is_ascii_alphanumeric() || b"+-.".contains(&c));
             Ok(if legal { (scheme, rest) } else { ("", text) })
         }
         Some(_) if scheme.contains('/') => Ok(("", text)),
-        Some(_) => Err(format!("parse {text:?}: first path segment in URL cannot contain colon")),
+        Some(_) => Err(UrlError::ColonInPath(text.to_owned())),
     }
 }
 
@@ -287,7 +310,7 @@ mod tests {
             ("http://h:http", "parse \"http://h:http\": invalid port \":http\" after host"),
         ];
         for (text, message) in cases {
-            assert_eq!(Url::parse(text).unwrap_err(), message);
+            assert_eq!(Url::parse(text).unwrap_err().to_string(), message);
         }
     }
 }

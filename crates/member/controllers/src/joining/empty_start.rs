@@ -8,7 +8,7 @@ use crate::start::StepResult;
 
 /// Decides on `read`, the result of [`backup::own_backups`]. Backups that cannot be read may have data, so they prevent the bootstrap too. The exception is a machine that starts late, when its cluster already serves. `peer_urls` are those of the other initial members of `cluster_id`.
 pub async fn check_backups(
-    read: Result<Option<String>, String>,
+    read: Result<Option<String>, backup::Error>,
     cluster_id: u64,
     peer_urls: &[String],
     network: &impl Transport,
@@ -17,7 +17,7 @@ pub async fn check_backups(
         Ok(None) => return StepResult::NoBackups,
         Ok(Some(found)) => StepResult::OwnBackups(found),
         Err(_) if planted::is("silence-ends-the-wait") => return StepResult::NoBackups,
-        Err(error) => StepResult::UnreadableBackups(error),
+        Err(error) => StepResult::UnreadableBackups(error.to_string()),
     };
     let peers =
         join_all(peer_urls.iter().map(|url| query(network, url, Signing::Unsigned, PROBE_TIMEOUT))).await;

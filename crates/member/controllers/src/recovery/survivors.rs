@@ -48,8 +48,22 @@ pub trait Survivor {
     }
 
     /// The term of the entry `after`, and some of the entries that follow it. None if its log does not have that entry.
-    fn read(&self, after: Index) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, String>>;
-}
+    fn read(&self, after: Index) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, ReadError>>;
+    }
+
+    /// Why the log of a survivor cannot be read.
+    #[derive(Debug, thiserror::Error)]
+    pub enum ReadError {
+    /// The log is in the backups, and reading them has failed.
+    #[error("{0}")]
+    Backups(backup::Error),
+    /// The survivor does not give out its log, for this reason.
+    #[error("{0}")]
+    Withheld(String),
+    /// The request to the survivor has failed, or its response is malformed.
+    #[error("{0}")]
+    Request(String),
+    }
 
 /// The end of the local log, from its last committed request on.
 #[derive(Clone)]
@@ -215,7 +229,7 @@ impl Tail {
                     (after, read) = (start, survivor.read(start).await);
                 }
             }
-            let (term, mut entries) = read.map_err(|error| comparison.failure = Some(error)).ok()??;
+            let (term, mut entries) = read.map_err(|error| comparison.failure = Some(error.to_string())).ok()??;
             if self.term_at(after) != Some(term) {
                 comparison.is_other_history = after <= self.committed;
                 return None;

@@ -21,7 +21,7 @@ pub(crate) async fn change_tenant(
     let describe = || service::tenants::list(member).into_iter().find(|tenant| tenant.name == name);
     let before = describe();
     controllers::tenants::change(member, request).await.map_err(|error| match error {
-        TenantError::Invalid(why) => Status::invalid_argument(why),
+        TenantError::Invalid(why) => Status::invalid_argument(why.to_string()),
         TenantError::Unsupported(..) => Status::failed_precondition(error.to_string()),
         TenantError::Proposal(ProposalError::Failed(error)) => status::server(error),
         TenantError::Proposal(ProposalError::Rejected(rejection)) => status::of(rejection),

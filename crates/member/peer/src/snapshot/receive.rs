@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use super::confirm::is_denied;
 use super::{Arriving, Delivery};
 use crate::budget::{Budget, Share, OVER_BUDGET};
-use crate::events::{Measured, Receipt};
+use crate::events::{Measured, Receipt, SuspectMessage, TransferError};
 use crate::hub::Hub;
 use crate::identity::{self, DATABASE_CRC};
 use crate::link::{Counters, UnderWay, count};
@@ -74,10 +74,10 @@ pub(crate) async fn receive(hub: &Arc<Hub>, request: Request<Incoming>) -> Resul
     let (from, index) = (message.from.0, snapshot.meta.index.0);
     check_sender(hub, &message, index).await.map_err(|why| {
         hub.refused(from, &why);
-        bad(&why)
+        bad(&why.to_string())
     })?;
     let result = store(hub, message, index, is_pairs, live_bytes, &mut source).await;
-    hub.events.transfer_ended(hub.settings.id, result.clone().map_err(|(_, why)| why));
+    hub.events.transfer_ended(hub.settings.id, result.clone().map_err(|(_, why)| TransferError::Declined(why)));
     if result.is_err() {
         tokio::spawn(async move {
             tokio::time::sleep(LINGER).await;
@@ -156,12 +156,10 @@ async fn deliver(
 }
 
 /// Refuses a database that the member named in its message is not sending.
-async fn check_sender(hub: &Hub, message: &Message, index: u64) -> Result<(), String> {
+async fn check_sender(hub: &Hub, message: &Message, index: u64) -> Result<(), SuspectMessage> {
     hub.events.check_posted(message)?;
     match hub.member(message.from.0) {
-        Some(link) if is_denied(hub, &link, index).await => {
-            Err("refused a snapshot, because the member named as its sender denies sending it".to_owned())
-        }
+        Some(link) if is_denied(hub, &link, index).await => Err(SuspectMessage::SnapshotDenied),
         _ => Ok(()),
     }
 }

@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::connect::Address;
 use crate::connection::{Content, Requests, drive_with};
-use crate::events::Measured;
+use crate::events::{Measured, TransferError};
 use crate::framing::put_framed;
 use crate::hub::Hub;
 use crate::identity::{self, DATABASE_CRC};
@@ -38,7 +38,7 @@ pub struct Database {
     /// Whether it has Cairn's own format, for [`Events::receive_pairs`](crate::Events::receive_pairs).
     pub is_pairs: bool,
     /// Its pieces in their order. An error, or too few bytes before the end, ends the transfer.
-    pub pieces: mpsc::Receiver<Result<Bytes, String>>,
+    pub pieces: mpsc::Receiver<io::Result<Bytes>>,
 }
 
 /// Sends a database, and reports the result to the member.
@@ -46,9 +46,10 @@ pub(crate) async fn send(hub: Arc<Hub>, message: Message, database: Database) {
     let to = message.to.0;
     let sent = match hub.link(to) {
         Some(link) => attempt(&hub, &link, &message, database).await,
-        None => Err("the receiver is not a known peer".to_owned()),
+        None => Err(TransferError::UnknownPeer),
     };
     if let Err(error) = &sent {
+        let error = error.to_string();
         tracing::warn!("remote-peer-id" = format!("{to:x}"), error, "failed to send database snapshot");
         hub.events.unreachable(to);
     }
@@ -56,16 +57,21 @@ pub(crate) async fn send(hub: Arc<Hub>, message: Message, database: Database) {
     hub.events.snapshot_sent(to, sent.is_ok());
 }
 
-async fn attempt(hub: &Hub, link: &Link, message: &Message, database: Database) -> Result<(), String> {
+async fn attempt(hub: &Hub, link: &Link, message: &Message, database: Database) -> Result<(), TransferError> {
     let counters = &link.counters;
     let _under_way = UnderWay::new(&counters.snapshots_sending);
     let index = match &message.body {
         raft::Body::Snapshot(snapshot) => snapshot.meta.index.0,
-        _ => return Err("the Raft message is not a snapshot message".to_owned()),
+        _ => return Err(TransferError::NotASnapshot),
     };
     let _transfer = hub.sending.begin(link.id, index);
     let start = Instant::now();
-    let address = link.address().ok_or("the peer has no valid peer URL")?;
+    let address = link.address().ok_or(TransferError::NoPeerUrl)?;
+    let failed = |error| {
+        count(&counters.snapshot_send_failures, 1);
+        link.failed_at(&address);
+        Err(error)
+    };
     match post(hub, &address, message, database).await {
         Ok((PostOutcome::Accepted, bytes)) => {
             count(&counters.snapshots_sent, 1);
@@ -78,13 +84,10 @@ async fn attempt(hub: &Hub, link: &Link, message: &Message, database: Database) 
         Ok((PostOutcome::RemovedHere, _)) => {
             count(&counters.snapshot_send_failures, 1);
             hub.events.removed_here();
-            Err("this member has been removed from the cluster".to_owned())
+            Err(TransferError::SenderRemoved)
         }
-        Ok((PostOutcome::Declined(why), _)) | Err(why) => {
-            count(&counters.snapshot_send_failures, 1);
-            link.failed_at(&address);
-            Err(why)
-        }
+        Ok((PostOutcome::Declined(why), _)) => failed(TransferError::Declined(why)),
+        Err(why) => failed(TransferError::Request(why)),
     }
 }
 
@@ -137,7 +140,7 @@ async fn post(
 /// The body of the request: the message, the database, and as trailers its checksum and the signature of all.
 pub(crate) struct Sent {
     head: Option<Bytes>,
-    pieces: mpsc::Receiver<Result<Bytes, String>>,
+    pieces: mpsc::Receiver<io::Result<Bytes>>,
     left: u64,
     /// The checksum of the pieces so far; `None` once the trailer was sent.
     checksum: Option<u32>,
@@ -176,7 +179,8 @@ impl Body for Sent {
                 Ok(self.sealed(piece))
             }
             Some(Ok(_)) => Err(io::Error::other("the snapshot is larger than its announced size")),
-            Some(Err(error)) => Err(io::Error::other(error)),
+            // Only the text is passed on, so that the producer's error is not mistaken for one of the connection.
+            Some(Err(error)) => Err(io::Error::other(error.to_string())),
             None if self.left > 0 => Err(io::ErrorKind::UnexpectedEof.into()),
             None => {
                 self.checksum = None;

@@ -79,15 +79,20 @@ pub struct RootPassword {
     pub(crate) created_cluster: bool,
 }
 
+/// A password for `root` is empty, or too long for bcrypt.
+#[derive(Debug, thiserror::Error)]
+#[error("the password must be 1 to {LONGEST} bytes long")]
+pub struct PasswordLengthError;
+
 impl RootPassword {
     /// Checks the length of a password.
     ///
     /// # Errors
     /// The password is empty, or too long for bcrypt.
-    pub fn new(password: &str, setup: PasswordSetup) -> Result<Self, String> {
+    pub fn new(password: &str, setup: PasswordSetup) -> Result<Self, PasswordLengthError> {
         match password.len() {
             1..=LONGEST => Ok(Self { text: password.to_owned(), setup, created_cluster: false }),
-            _ => Err(format!("the password must be 1 to {LONGEST} bytes long")),
+            _ => Err(PasswordLengthError),
         }
     }
 

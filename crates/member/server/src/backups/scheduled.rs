@@ -245,16 +245,27 @@ pub fn backup_health(member: &Member) -> Option<BackupHealth> {
     })
 }
 
+/// Why [`back_up_now`] has written no backup.
+#[derive(Debug, thiserror::Error)]
+pub enum BackUpError {
+    /// The member writes no scheduled backups.
+    #[error("this member has no --backup-url")]
+    NoUrl,
+    /// The backup writer has not fulfilled the request.
+    #[error(transparent)]
+    Writer(#[from] backup::RequestError),
+}
+
 /// Writes a full backup now. With `start_over`, writes it even to a location that lacks the cluster's earlier backups.
 ///
 /// # Errors
 /// The member has no `--backup-url` or does not lead, or the backup failed.
-pub async fn back_up_now(member: &Member, start_over: bool) -> Result<Full, String> {
+pub async fn back_up_now(member: &Member, start_over: bool) -> Result<Full, BackUpError> {
     if member.config().backup.is_none() {
-        return Err("this member has no --backup-url".to_owned());
+        return Err(BackUpError::NoUrl);
     }
     let control = &member.scheduled_backups.control;
-    if start_over { control.start_over().await } else { control.back_up().await }
+    Ok(if start_over { control.start_over().await? } else { control.back_up().await? })
 }
 
 fn job_of(job: backup::Job) -> Job {
@@ -354,43 +365,43 @@ impl Source for ThisMember {
         after: Index,
         upto: Index,
         bytes: usize,
-    ) -> Result<Option<(Term, Vec<Entry>)>, String> {
+    ) -> Result<Option<(Term, Vec<Entry>)>, Error> {
         // After a promotion, a further increment would make this timeline compete with that of the promoted replica. The last increment of a member that is stopping does not.
         if crate::is_superseded(&self.member) && !self.member.phases.stopping.is_set() {
-            return Err("a promoted replica has replaced this cluster, and now writes the backups".to_owned());
+            return Err(Error::local("a promoted replica has replaced this cluster, and now writes the backups"));
         }
         let reader = self.reader.clone();
         let reading = spawn::blocking(move || reader.read(after, upto, bytes));
-        reading.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+        reading.await.map_err(Error::local)?.map_err(Error::local)
     }
 
     async fn read_log_of_peers(
         &self,
         after: Index,
         upto: Index,
-    ) -> Result<Option<(Term, Vec<Entry>)>, String> {
+    ) -> Result<Option<(Term, Vec<Entry>)>, Error> {
         self.peer_logs.read(&self.member, after, upto).await
     }
 
-    async fn take(&self) -> Result<PendingFull, String> {
-        let message = |SaveError::Failed(why)| why;
+    async fn take(&self) -> Result<PendingFull, Error> {
+        let local = |SaveError::Failed(why)| Error::Local(why);
         // The time is read first, because computing the size of a large state can last seconds.
         let (time, (begin, begun)) = (unix_time(), oneshot::channel());
         let mut backup = begin_save(&self.member, admission::Permit::default(), Format::Bolt, |taken| {
             drop(begin.send(taken))
         })
-        .map_err(message)?;
+        .map_err(local)?;
         let begun = match begun.await {
             Ok(begun) => begun,
             Err(_) => {
-                let why = backup.recv().await.and_then(Result::err).map(message);
-                return Err(why.unwrap_or_else(|| "cannot read the database for the backup".to_owned()));
+                let why = backup.recv().await.and_then(Result::err).map(local);
+                return Err(why.unwrap_or_else(|| Error::local("cannot read the database for the backup")));
             }
         };
         let (send, pieces) = mpsc::channel(READ_AHEAD);
         tokio::spawn(async move {
             while let Some(piece) = backup.recv().await {
-                if send.send(piece.map(|piece| piece.bytes).map_err(message)).await.is_err() {
+                if send.send(piece.map(|piece| piece.bytes).map_err(local)).await.is_err() {
                     return;
                 }
             }

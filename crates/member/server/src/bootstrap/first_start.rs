@@ -50,25 +50,43 @@ pub(crate) fn decide(config: &Config) -> Result<FirstStart, String> {
 
 /// The members in `--initial-cluster`, in the order of their ids.
 fn named(config: &Config) -> Result<BTreeMap<u64, Member>, String> {
-    initial_members(&config.duties.initial_cluster, &config.cluster_token)
-}
+    initial_members(&config.duties.initial_cluster, &config.cluster_token).map_err(|error| error.to_string())
+    }
+
+    /// Why the initial members cannot get their IDs. The messages are etcd's.
+    #[derive(Debug, thiserror::Error)]
+    pub enum MemberIdError {
+    /// A member's peer URLs and the token hash to 0, which means "no member".
+    #[error("cannot use 0 as member id")]
+    Zero,
+    /// Two members have the same ID, as happens when they have the same peer URLs.
+    #[error("member exists with identical ID {id:x}: {first} and {second}")]
+    Duplicate {
+        /// The ID of both members.
+        id: u64,
+        /// The name that sorts first.
+        first: String,
+        /// The name of the other member.
+        second: String,
+    },
+    }
 
 /// The initial members of a new cluster by their IDs. `named` maps each member's name to its peer URLs.
 ///
 /// # Errors
-/// Two members would have the same ID. The message is etcd's.
-pub fn initial_members(named: &BTreeMap<String, Vec<String>>, token: &str) -> Result<BTreeMap<u64, Member>, String> {
+/// Two members would have the same ID, or an ID would be 0.
+pub fn initial_members(named: &BTreeMap<String, Vec<String>>, token: &str) -> Result<BTreeMap<u64, Member>, MemberIdError> {
     let mut members = BTreeMap::new();
     for (name, peer_urls) in named {
         let mut peer_urls = peer_urls.clone();
         peer_urls.sort();
         let id = member_id(&peer_urls, token);
         if id == 0 {
-            return Err("cannot use 0 as member id".to_owned());
+            return Err(MemberIdError::Zero);
         }
         let member = Member { id, name: name.clone(), peer_urls, ..Member::default() };
         if let Some(other) = members.insert(id, member) {
-            return Err(format!("member exists with identical ID {id:x}: {} and {name}", other.name));
+            return Err(MemberIdError::Duplicate { id, first: other.name, second: name.clone() });
         }
     }
     Ok(members)

@@ -30,13 +30,13 @@ impl OwnBackups {
     /// Checks whether the cluster of the initial members in `config` has backups that no running member continues.
     pub(crate) async fn check(&mut self, config: &Config) -> Result<StepResult, StartError> {
         let initial_members =
-            initial_members(&config.duties.initial_cluster, &config.cluster_token).map_err(StartError::Cluster)?;
+            initial_members(&config.duties.initial_cluster, &config.cluster_token).map_err(|error| StartError::Cluster(error.to_string()))?;
         let cluster = cluster_id(&Vec::from_iter(initial_members.keys().copied()));
         let mut read = self.read(config, cluster, initial_members.values().map(Member::from).collect()).await;
         if let Err(error) = &read
             && config.ignore_unreadable_backups
         {
-            tracing::warn!(error, "cannot check --backup-url for earlier backups of this cluster");
+            tracing::warn!(error = error.to_string(), "cannot check --backup-url for earlier backups of this cluster");
             read = Ok(None);
         }
         let others = initial_members.values().filter(|initial| initial.name != config.duties.name);
@@ -50,17 +50,17 @@ impl OwnBackups {
         config: &Config,
         cluster: u64,
         initial_members: Vec<Member>,
-    ) -> Result<Option<String>, String> {
+    ) -> Result<Option<String>, backup::Error> {
         let store = config.backup.as_ref().expect("only a member with backups takes this step").store();
         let mut read = match self.read.take() {
             Some((of, unfinished)) if of == cluster => unfinished,
             _ => Box::pin(on_thread(async move || backup::own_backups(&store, cluster, &initial_members).await)),
         };
         match timeout(INTERVAL, &mut read).await {
-            Ok(result) => result.map_err(|error| error.to_string()),
+            Ok(result) => result,
             Err(_) => {
                 self.read = Some((cluster, read));
-                Err("it has not responded yet".to_owned())
+                Err(backup::Error::local("it has not responded yet"))
             }
         }
     }

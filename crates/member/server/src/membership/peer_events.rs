@@ -7,7 +7,7 @@ use std::time::Instant;
 use apply::{Cluster, Member as Other};
 use controllers::identity;
 use controllers::waits::{self, Work};
-use peer::{Events, Greeting, Measured, Peers, Receipt, Refusal, Settings};
+use peer::{Events, Greeting, Measured, Peers, Receipt, Refusal, Settings, SuspectMessage, TransferError};
 use raft::{Body, Message, NodeId, Raft};
 use tokio::sync::mpsc;
 
@@ -65,7 +65,7 @@ impl Events for PeerEvents {
         }
     }
 
-    fn transfer_ended(&self, to: u64, result: Result<(), String>) {
+    fn transfer_ended(&self, to: u64, result: Result<(), TransferError>) {
         if let Some(member) = self.member() {
             waits::report(&*member, Work::Snapshot(to), result.as_ref().err().map(|error| error as _));
         }
@@ -74,33 +74,23 @@ impl Events for PeerEvents {
     /// Checks a Raft message that came by HTTP POST instead of a peer stream. While this member has a leader, it refuses such a message from a leader of a later term. A real new leader is recognized by its stream, by this member's vote for it, or after the old leader has been silent for an election timeout.
     ///
     /// An entry that this version cannot decode would stop the member once it is committed. Such entries are accepted only from the leader's stream, since later versions may write them.
-    fn check_posted(&self, message: &Message) -> Result<(), String> {
+    fn check_posted(&self, message: &Message) -> Result<(), SuspectMessage> {
         let Some(member) = self.member() else { return Ok(()) };
         let (raft, body) = (member.raft(), &message.body);
         let is_from_leader = matches!(body, Body::Append { .. } | Body::Heartbeat { .. } | Body::Snapshot(_));
         if (is_from_leader || *body == Body::TimeoutNow) && message.term.0 > raft.term() && raft.leader() != 0
         {
-            return Err(
-                "the message claims a later term while this member has a leader, and came by HTTP POST \
-                 instead of a peer stream"
-                    .to_owned(),
-            );
+            return Err(SuspectMessage::LaterTerm);
         }
         let cluster = member.cluster();
         let is_known = cluster.members.is_empty() || cluster.members.contains_key(&message.from.0);
         let entries = match body {
-            Body::Propose { .. } if !is_known => {
-                return Err("the message is a proposal from a sender that is not a cluster member".to_owned());
-            }
+            Body::Propose { .. } if !is_known => return Err(SuspectMessage::UnknownProposer),
             Body::Append { entries, .. } => entries,
             _ => return Ok(()),
         };
         let unreadable = entries.iter().find_map(|entry| apply::admit(entry, &cluster).err());
-        unreadable.map_or(Ok(()), |what| {
-            Err(format!(
-                "the message came by HTTP POST and has an entry that this member cannot apply: {what}"
-            ))
-        })
+        unreadable.map_or(Ok(()), |what| Err(SuspectMessage::UnreadableEntry(what.into())))
     }
 
     fn accepts(&self, id: u64, origin: Option<&str>) -> bool {

@@ -323,11 +323,11 @@ impl FenceHost for Member {
         self.cluster().lineage.clone()
     }
 
-    async fn catch_up(&self) -> Result<(), String> {
-        self.linearize().await.map_err(|error| error.to_string())
+    async fn catch_up(&self) -> Result<(), FenceError> {
+        self.linearize().await.map_err(|error| FenceError::Unknown(error.to_string()))
     }
 
-    async fn change_fence(&self, change: ChangeFence) -> Result<(), String> {
+    async fn change_fence(&self, change: ChangeFence) -> Result<(), FenceError> {
         let hands_over = change.action == i32::from(FenceAction::HandOver);
         // Any handover completes the wait: only the first one counts, and the entry of a later one may never reach this replica.
         let decided = async {
@@ -341,7 +341,7 @@ impl FenceHost for Member {
             let outcome = self.propose(change).await.map_err(|error| error.to_string())?;
             outcome.map(drop).map_err(|rejection| rejection.to_string())
         };
-        clock::race(decided, applied).await
+        clock::race(decided, applied).await.map_err(FenceError::Unknown)
     }
 
     async fn store_claim(&self, claim: Claim) -> io::Result<()> {

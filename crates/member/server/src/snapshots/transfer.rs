@@ -83,14 +83,14 @@ pub(crate) fn send(member: &Member, message: Message) {
                     sender.metrics().backend_snapshot.observe(began.elapsed().as_secs_f64());
                 }
             }
-            Err(error) => _ = channel.blocking_send(Err(error.to_string())),
+            Err(error) => _ = channel.blocking_send(Err(error)),
         }
     });
     member.peers().send_snapshot(message, database);
 }
 
 /// Streams a state into `channel`, at the pace of its receiver.
-fn stream(state: OutgoingState, channel: &mpsc::Sender<Result<Bytes, String>>) -> io::Result<()> {
+fn stream(state: OutgoingState, channel: &mpsc::Sender<io::Result<Bytes>>) -> io::Result<()> {
     let pieces = Pieces::new(channel, PIECE, Ok)?;
     state.view.stream(&state.layout, pieces).map_err(io::Error::other)?.end().map(drop)
 }

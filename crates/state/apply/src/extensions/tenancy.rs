@@ -33,7 +33,7 @@ use mvcc::Store;
 use prost::Message;
 
 pub use self::overlaps::{Overlap, ends_with_separator};
-pub use self::tenants::{Tenant, Tenants};
+pub use self::tenants::{InvalidTenant, Tenant, Tenants};
 use crate::rejection::{Failure, Rejection};
 use crate::tables::{Tables, damage};
 

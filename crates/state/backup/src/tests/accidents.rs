@@ -481,7 +481,7 @@ fn an_idle_cluster_keeps_its_full_backup_and_its_times_stay_restorable() {
         let full = scene.process.control.back_up().await.unwrap();
         assert_eq!(crate::find(&scene.archive, Until::Newest.into()).await.unwrap().route.full, full);
         let follower = scene.cluster.start(1, &scene.archive, &plan());
-        assert!(follower.control.back_up().await.unwrap_err().contains("not the leader"));
+        assert!(follower.control.back_up().await.unwrap_err().to_string().contains("not the leader"));
     });
 }
 

@@ -599,7 +599,7 @@ impl Source for Member {
         after: Index,
         upto: Index,
         bytes: usize,
-    ) -> Result<Option<(Term, Vec<Entry>)>, String> {
+    ) -> Result<Option<(Term, Vec<Entry>)>, Error> {
         let inner = self.cluster.inner.lock();
         assert!(bytes <= crate::session::READ, "the writer reads the log in bounded steps");
         if after.0 < self.view().dropped.load(Relaxed) {
@@ -621,7 +621,7 @@ impl Source for Member {
         &self,
         after: Index,
         upto: Index,
-    ) -> Result<Option<(Term, Vec<Entry>)>, String> {
+    ) -> Result<Option<(Term, Vec<Entry>)>, Error> {
         for peer in self.peers().into_iter().map(|id| self.cluster.member(id as usize)) {
             while let Some((term, entries)) = peer.read_log(after, upto, crate::session::READ).await? {
                 if !entries.is_empty() {
@@ -632,9 +632,9 @@ impl Source for Member {
         Ok(None)
     }
 
-    async fn take(&self) -> Result<PendingFull, String> {
+    async fn take(&self) -> Result<PendingFull, Error> {
         if self.cluster.fails_fulls.load(Relaxed) {
-            return Err("the state cannot be read".to_owned());
+            return Err(Error::local("the state cannot be read"));
         }
         let taken = snapshot::take(&self.cluster.backend).unwrap();
         let (meta, revision) = (taken.meta().clone(), taken.revision().unwrap());

@@ -104,6 +104,7 @@ fn a_leader_without_the_key_names_the_flag_and_its_successor_leaves_no_gap() {
         cluster.elect(1);
         cluster.write_for(60).await;
         let errors = [bare.control.back_up().await.err(), bare.control.flush().await.err()];
+            let errors = errors.map(|error| error.map(|error| error.to_string()));
         for error in errors.into_iter().chain([bare.control.status().error]) {
             assert!(error.unwrap().contains("--backup-key-file=none"));
         }
@@ -160,7 +161,7 @@ fn key_file_none_on_one_member_does_not_end_encryption() {
         let leader = start_stale();
         cluster.elect(1);
         cluster.write_for(30).await;
-        assert!(leader.control.back_up().await.unwrap_err().contains("on all members"));
+        assert!(leader.control.back_up().await.unwrap_err().to_string().contains("on all members"));
         assert_eq!(clear_text(&archive).await, [""; 0]);
     });
 }

@@ -477,15 +477,15 @@ impl Source for ThisMember {
         after: Index,
         upto: Index,
         bytes: usize,
-    ) -> Result<Option<(Term, Vec<Entry>)>, String> {
-        self.member.log_reader.read(after, upto, bytes).map_err(|error| error.to_string())
+    ) -> Result<Option<(Term, Vec<Entry>)>, backup::Error> {
+        self.member.log_reader.read(after, upto, bytes).map_err(backup::Error::local)
     }
 
     async fn read_log_of_peers(
         &self,
         after: Index,
         upto: Index,
-    ) -> Result<Option<(Term, Vec<Entry>)>, String> {
+    ) -> Result<Option<(Term, Vec<Entry>)>, backup::Error> {
         let view = self.view.lock();
         let having = view.logs.iter().filter(|(_, committed)| *committed > after.0);
         let mut read = having
@@ -493,15 +493,15 @@ impl Source for ThisMember {
         Ok(read.find(|(_, entries)| !entries.is_empty()))
     }
 
-    async fn take(&self) -> Result<PendingFull, String> {
-        let taken = snapshot::take(self.member.engine.backend()).map_err(|error| error.to_string())?;
-        let (meta, revision) = (taken.meta().clone(), taken.revision().map_err(|error| error.to_string())?);
-        let mut body = taken.write_to(Cursor::new(Vec::new())).map_err(|error| error.to_string())?;
-        bolt::digest::append(&mut body).map_err(|error| error.to_string())?;
+    async fn take(&self) -> Result<PendingFull, backup::Error> {
+        let taken = snapshot::take(self.member.engine.backend()).map_err(backup::Error::local)?;
+        let (meta, revision) = (taken.meta().clone(), taken.revision().map_err(backup::Error::local)?);
+        let mut body = taken.write_to(Cursor::new(Vec::new())).map_err(backup::Error::local)?;
+        bolt::digest::append(&mut body).map_err(backup::Error::local)?;
         let body = Bytes::from(body.into_inner());
         let (send, pieces) = tokio::sync::mpsc::channel(1);
         let size = body.len() as u64;
-        send.try_send(Ok(body)).map_err(|error| error.to_string())?;
+        send.try_send(Ok(body)).map_err(backup::Error::local)?;
         let moment = Moment { time: self.time(), index: meta.index.0, revision };
         Ok(PendingFull { moment, meta, size, pieces })
     }

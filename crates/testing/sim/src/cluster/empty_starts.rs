@@ -64,7 +64,7 @@ impl Site {
                     let fails = self.blind == Some(machine) || outages & 1 == 1;
                     outages >>= 1;
                     let read =
-                        if fails { Err(String::new()) } else { Ok(self.has_backups.get().then(String::new)) };
+                        if fails { Err(backup::Error::local("")) } else { Ok(self.has_backups.get().then(String::new)) };
                     let read = read
                         .or_else(|error| if self.ignores == Some(machine) { Ok(None) } else { Err(error) });
                     Some(check_backups(read, CLUSTER, &others, host).await)

@@ -36,7 +36,7 @@ impl Member {
             MemberEvent::Tick => self.tick(thread),
             MemberEvent::WriteLog => return self.write(thread),
             MemberEvent::Apply => {
-                engine::apply_waiting(thread).map_err(Halt::Stopped)?;
+                engine::apply_waiting(thread).map_err(|error| Halt::Stopped(error.to_string()))?;
                 // Calls that came meanwhile need no other task: this one has applied everything.
                 self.engine.apply_queue().take_call();
                 return Ok(());

@@ -19,7 +19,7 @@ use std::cell::Cell;
 use apply::recovery::{RecoveryFacts, Surviving, RecoveryDecision, RecoveryKind};
 use backend::Backend;
 use controllers::ControllerSettings;
-use controllers::recovery::survivors::{Batch, Reach, Survivor, Tail, compare};
+use controllers::recovery::survivors::{Batch, Reach, ReadError, Survivor, Tail, compare};
 use controllers::recovery::{apply_all, forced, keep};
 use controllers::startup::StoredMember;
 use futures_util::FutureExt as _;
@@ -94,9 +94,9 @@ impl Survivor for Remains {
         self.has_leader
     }
 
-    async fn read(&self, after: Index) -> Result<Option<(Term, Vec<Entry>)>, String> {
+    async fn read(&self, after: Index) -> Result<Option<(Term, Vec<Entry>)>, ReadError> {
         if self.reads.is_some_and(|reads| self.served.replace(self.served.get() + 1) >= reads) {
-            return Err("it has failed".to_owned());
+            return Err(ReadError::Request("it has failed".to_owned()));
         }
         let (after, entries) = (after.0 as usize, &self.log.entries);
         let has = (self.pruned..=entries.len()).contains(&after);

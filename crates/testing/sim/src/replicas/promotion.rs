@@ -176,7 +176,7 @@ impl Process {
     /// The order of the steps in `server`.
     async fn promote(&self) -> Result<(), FenceError> {
         let number = self.applied_lineage().fence_number;
-        self.catch_up().await.map_err(FenceError::Unknown)?;
+        self.catch_up().await?;
         if fence::own_fence(self, self.claim.get())?.is_none() {
             // The checks.
             self.world.pause(40).await;
@@ -235,14 +235,14 @@ impl FenceHost for Process {
         self.state().lineage
     }
 
-    async fn catch_up(&self) -> Result<(), String> {
+    async fn catch_up(&self) -> Result<(), FenceError> {
         let committed = self.world.log.borrow().len() - 1;
         self.world.pause(20).await;
         self.applied.set(self.applied.get().max(committed));
         Ok(())
     }
 
-    async fn change_fence(&self, change: ChangeFence) -> Result<(), String> {
+    async fn change_fence(&self, change: ChangeFence) -> Result<(), FenceError> {
         let (world, (sender, index)) = (Rc::clone(&self.world), tokio::sync::oneshot::channel());
         // A proposal outlives its process.
         self.world.executor.spawn(async move {
@@ -251,7 +251,7 @@ impl FenceHost for Process {
                 let _ = sender.send(world.commit(|state| _ = state.lineage.change_fence(&change, &MEMBERS)));
             }
         });
-        let index = index.await.map_err(|_| "the proposal was lost".to_owned())?;
+        let index = index.await.map_err(|_| FenceError::Unknown("the proposal was lost".to_owned()))?;
         self.world.pause(20).await;
         self.applied.set(self.applied.get().max(index));
         Ok(())

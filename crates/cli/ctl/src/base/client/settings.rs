@@ -195,8 +195,8 @@ pub(crate) fn environment(flags: &mut Flags, is_etcdctl: bool) -> Result<(), Fai
             // `--user` names another user than ETCDCTL_USER, so the password in the environment is not this user's.
             Some(flag) if replaces_login && flag.name == "password" => {}
             Some(flag) => {
-                if let Err(message) = flags.set(flag, &value) {
-                    log::warn("", &message, &[("environment-variable", Field::Text(name))]);
+                if let Err(error) = flags.set(flag, &value) {
+                    log::warn("", &error.to_string(), &[("environment-variable", Field::Text(name))]);
                 }
             }
             None if WITHOUT_FLAG.contains(&name) => {}
@@ -234,7 +234,7 @@ async fn endpoints(flags: &Flags) -> Result<Vec<String>, Failure> {
     }
     let suffix = flags.text("discovery-srv-name");
     let found = discovery::client_endpoints(&Resolver::system(), domain, suffix).await;
-    let found = found.map_err(|message| Failure::new(ERROR, message))?;
+    let found = found.map_err(|error| Failure::new(ERROR, error.to_string()))?;
     let mut found: Vec<String> = found.into_iter().map(|endpoint| endpoint.url).collect();
     if !flags.is_set("insecure-discovery") {
         found.retain(|endpoint| {

@@ -267,7 +267,7 @@ fn take_login(call: &mut Call) -> Result<(), Failure> {
     let mut flags = Flags::new(call.root.shared.iter().collect());
     for flag in call.root.shared {
         for value in call.flags.each(if flag.name == "user" { login } else { flag.name }) {
-            flags.set(flag, value).map_err(Failure::args)?;
+            flags.set(flag, value).map_err(|error| Failure::args(error.to_string()))?;
         }
     }
     call.flags = flags;

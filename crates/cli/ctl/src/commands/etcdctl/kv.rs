@@ -295,7 +295,7 @@ pub(crate) async fn compaction(mut call: Call) -> Result<(), Failure> {
     let [revision] = &call.args[..] else {
         return Err(Failure::args("compaction command needs 1 argument"));
     };
-    let revision = int(revision, 10).map_err(|message| Failure::new(ERROR, message))?;
+    let revision = int(revision, 10).map_err(|error| Failure::new(ERROR, error.to_string()))?;
     let physical = call.flags.is_set("physical");
     let erases = physical && is_etcdctl_alias(call.command());
     let (settings, _) = call.settings().await?;

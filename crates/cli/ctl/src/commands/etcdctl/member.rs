@@ -62,7 +62,7 @@ fn choose(members: &[Member], word: &str) -> Result<Option<u64>, Failure> {
 pub(super) fn unknown(call: &Call, word: &str) -> Failure {
     if let (Err(why), false) = (uint(word, 16), call.program() == "cairn") {
         return Failure::args(match call.command().usage.starts_with("move-leader") {
-            true => why,
+            true => why.to_string(),
             false => format!("bad member ID arg ({why}), expecting ID in Hex"),
         });
     }

@@ -221,7 +221,7 @@ fn open(
     let own = path.last().map(|command| command.flags.iter().collect()).unwrap_or_default();
     let mut flags = Flags::new(own);
     let bad = |message| (BAD_ARGS, message);
-    let args = flags.parse(line).map_err(bad)?;
+    let args = flags.parse(line).map_err(|error| bad(error.to_string()))?;
     let (keys, run) = arguments(&args, line, env_range).map_err(bad)?;
     let create = create(&keys, &flags).map_err(|message| (0, message))?;
     Ok((Watch::new(client, create, true), run))

@@ -46,11 +46,22 @@ pub(super) fn read(flag: &Flag, node: &Node) -> Result<Option<Value>, String> {
     Ok(value)
 }
 
+/// Why a text is not a value of a flag.
+#[derive(Debug, thiserror::Error)]
+pub enum ValueError {
+    /// The flag has no additional forms, and the parser of the command line has refused the text with this message.
+    #[error("{0}")]
+    Refused(String),
+    /// The text, which is the second field, has none of the forms that the first field describes.
+    #[error("expected {0}, found {1:?}")]
+    NoForm(&'static str, String),
+}
+
 /// Rewrites a value in one of the additional forms, such as `7d` or `8GiB`, into the form that the command line accepts. A value that already has that form is returned unchanged.
 ///
 /// # Errors
 /// The value is invalid in all forms.
-pub fn spelled(flag: &Flag, text: &str) -> Result<String, String> {
+pub fn spelled(flag: &Flag, text: &str) -> Result<String, ValueError> {
     // `Flag::parse` would let sizes such as `8GiB` pass unchanged, and releases before 0.7.0 refuse those.
     let Err(why) = flag.kind.parse(text) else { return Ok(text.to_owned()) };
     let word = text.trim();
@@ -65,9 +76,9 @@ pub fn spelled(flag: &Flag, text: &str) -> Result<String, String> {
             };
             (number_for(flag, word).map(|number| number.to_string()), expected)
         }
-        _ => return Err(why),
-    };
-    spelled.ok_or_else(|| format!("expected {expected}, found {text:?}"))
+        _ => return Err(ValueError::Refused(why)),
+            };
+            spelled.ok_or_else(|| ValueError::NoForm(expected, text.to_owned()))
 }
 
 /// True for a duration in nanoseconds that is so short that another unit was probably intended.

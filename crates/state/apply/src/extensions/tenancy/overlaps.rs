@@ -5,7 +5,7 @@
 use api::cairnpb::ChangeTenantRequest;
 use tty::shell::word;
 
-use super::{Tenant, Tenants};
+use super::{InvalidTenant, Tenant, Tenants};
 
 /// The bytes that separate the levels of a prefix. The first is the default.
 const SEPARATORS: [u8; 2] = [b'/', b':'];
@@ -89,7 +89,7 @@ impl Tenants {
     ///
     /// # Errors
     /// Those of [`Tenants::check`], or the request would create a new overlap, which exposes a tenant's keys to another user.
-    pub fn check_proposal(&self, request: &ChangeTenantRequest) -> Result<Option<Tenant>, String> {
+    pub fn check_proposal(&self, request: &ChangeTenantRequest) -> Result<Option<Tenant>, InvalidTenant> {
         let Some(tenant) = self.check(request)? else { return Ok(None) };
         let exposure = |overlap: &Overlap<'_>| (overlap.outer.user.clone(), overlap.inner.name.clone());
         let known = std::collections::BTreeSet::from_iter(self.overlaps().map(|overlap| exposure(&overlap)));
@@ -101,6 +101,7 @@ impl Tenants {
             true => format!("use {}", new.flag()),
             false => format!("first run `{}`", new.command()),
         };
-        Err(format!("the {new}, so user {} would get the keys of both; {step}", new.outer.user))
+        let user = &new.outer.user;
+        Err(InvalidTenant::Overlap(format!("the {new}, so user {user} would get the keys of both; {step}")))
     }
 }

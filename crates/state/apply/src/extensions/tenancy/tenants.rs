@@ -76,6 +76,50 @@ impl std::ops::Deref for Tenants {
     }
 }
 
+/// Why a request to change a tenant is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidTenant {
+    /// The name is empty, too long, or has a forbidden character.
+    #[error(
+        "the name of a tenant must have 1 to {MAX_NAME} letters, digits, '-', '_' or '.', and begin \
+         with a letter or digit"
+    )]
+    Name,
+    /// The tenant with this name does not exist, so it cannot be removed.
+    #[error("there is no tenant {0}")]
+    NotFound(String),
+    /// The tenant with this name does not exist, and the request lacks a setting to create it.
+    #[error("there is no tenant {0}; to create it, give both a prefix and a quota")]
+    Incomplete(String),
+    /// The quota is so small that its unit was probably forgotten.
+    #[error("the quota must be at least 10kB; give it with a unit, such as 500MiB")]
+    SmallQuota,
+    /// The write rate is so small that its unit was probably forgotten.
+    #[error("the write rate must be 0 (no limit) or at least 1kB; give it with a unit, such as 200KiB")]
+    SmallWriteRate,
+    /// The prefix would cover all keys.
+    #[error("a tenant's prefix must not be empty; to limit the size of all keys, use --quota-backend-bytes")]
+    EmptyPrefix,
+    /// The prefix or the user name is too long.
+    #[error("a tenant's prefix and user name must each have at most {MAX_TEXT} bytes")]
+    TooLong,
+    /// The user is `root`.
+    #[error(
+        "the user root cannot belong to a tenant, because root's compactions apply to the \
+         whole cluster; choose another user"
+    )]
+    RootUser,
+    /// The tenant with this name has the same prefix.
+    #[error("tenant {0} already has this prefix; choose another prefix")]
+    PrefixTaken(String),
+    /// The user in the first field belongs to the tenant in the second.
+    #[error("user {0} already belongs to tenant {1}")]
+    UserTaken(String, String),
+    /// A user would get the keys of another tenant. The text names both tenants and the remedy.
+    #[error("{0}")]
+    Overlap(String),
+}
+
 impl Tenants {
     pub(super) fn new(mut list: Vec<Tenant>) -> Tenants {
         list.sort_by(|one, other| one.prefix.cmp(&other.prefix));
@@ -120,59 +164,46 @@ impl Tenants {
     ///
     /// # Errors
     /// What is wrong with the request, for the operator.
-    pub fn check(&self, request: &ChangeTenantRequest) -> Result<Option<Tenant>, String> {
+    pub fn check(&self, request: &ChangeTenantRequest) -> Result<Option<Tenant>, InvalidTenant> {
         let name = &request.name;
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         let begins_well = name.starts_with(|first: char| first.is_ascii_alphanumeric());
         if !begins_well || name.len() > MAX_NAME || !name.bytes().all(is_allowed) {
-            return Err(format!(
-                "the name of a tenant must have 1 to {MAX_NAME} letters, digits, '-', '_' or '.', and begin \
-                 with a letter or digit"
-            ));
+            return Err(InvalidTenant::Name);
         }
         let old = self.named(name);
         if request.remove {
-            return old.map(|_| None).ok_or_else(|| format!("there is no tenant {name}"));
+            return old.map(|_| None).ok_or_else(|| InvalidTenant::NotFound(name.clone()));
         }
         if request.quota.is_some_and(|quota| quota < MIN_QUOTA) {
-            return Err("the quota must be at least 10kB; give it with a unit, such as 500MiB".to_owned());
+            return Err(InvalidTenant::SmallQuota);
         }
         let write_rate = match request.write_rate {
             None => old.map_or(0, |old| old.write_rate),
             Some(rate @ (0 | MIN_WRITE_RATE..)) => rate.unsigned_abs(),
-            Some(_) => {
-                return Err(
-                    "the write rate must be 0 (no limit) or at least 1kB; give it with a unit, such as \
-                     200KiB"
-                        .to_owned(),
-                );
-            }
+            Some(_) => return Err(InvalidTenant::SmallWriteRate),
         };
         let prefix = request.prefix.as_deref().or(old.map(|old| &old.prefix[..]));
         let quota = request.quota.map(i64::unsigned_abs).or(old.map(|old| old.quota));
         let (Some(prefix), Some(quota)) = (prefix, quota) else {
-            return Err(format!("there is no tenant {name}; to create it, give both a prefix and a quota"));
+            return Err(InvalidTenant::Incomplete(name.clone()));
         };
         let user = request.user.as_deref().or(old.map(|old| &old.user[..])).unwrap_or_default();
         if prefix.is_empty() {
-            return Err("a tenant's prefix must not be empty; to limit the size of all keys, use \
-                        --quota-backend-bytes"
-                .to_owned());
+            return Err(InvalidTenant::EmptyPrefix);
         }
         if prefix.len().max(user.len()) > MAX_TEXT {
-            return Err(format!("a tenant's prefix and user name must each have at most {MAX_TEXT} bytes"));
+            return Err(InvalidTenant::TooLong);
         }
         if user == "root" {
-            return Err("the user root cannot belong to a tenant, because root's compactions apply to the \
-                        whole cluster; choose another user"
-                .to_owned());
+            return Err(InvalidTenant::RootUser);
         }
         for other in self.list.iter().filter(|other| other.name != *name) {
             if other.prefix == prefix {
-                return Err(format!("tenant {} already has this prefix; choose another prefix", other.name));
+                return Err(InvalidTenant::PrefixTaken(other.name.clone()));
             }
             if !user.is_empty() && other.user == user {
-                return Err(format!("user {user} already belongs to tenant {}", other.name));
+                return Err(InvalidTenant::UserTaken(user.to_owned(), other.name.clone()));
             }
         }
         let (name, prefix, user) = (name.clone(), Bytes::copy_from_slice(prefix), user.to_owned());

@@ -109,7 +109,7 @@ async fn revision(history: &History, (revision_flag, point): (RevisionFlag<'_>, 
         PointInTime::Time(_) if revision_flag.is_now() => return Ok(history.timeline.last().revision),
         PointInTime::Time(time) => time,
     };
-    if let Ok(revision) = history.revision_at(time.seconds).await? {
+    if let Some(revision) = history.revision_at(time.seconds).await? {
         revision_flag.echo(time, &format!("revision {revision}"));
         return Ok(revision);
     }
