@@ -93,7 +93,7 @@ pub struct Full {
     /// How the object is stored. Absent in the first release's manifests: see `legacy`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<Stored>,
-    /// Whether the backup was written out of schedule, because a member with diverged data may have written the previous one. Such a backup does not count against the retention.
+    /// Whether the backup was written between two regular ones: because the increments had outgrown the previous backup, or because a member with diverged data may have written it. Such a backup expires together with the last regular one before it, and does not move the schedule.
     #[serde(default, rename = "extra", skip_serializing_if = "std::ops::Not::not")]
     pub is_extra: bool,
 }
@@ -230,6 +230,13 @@ impl Manifest {
             members: Vec::new(),
             retention: None,
         }
+    }
+
+    /// Whether the increments occupy at least `least` bytes in the bucket, and at least as many as the full backup.
+    pub(crate) fn has_outgrown_full(&self, least: u64) -> bool {
+        let uploaded = |stored: &Option<Stored>, size| stored.as_ref().map_or(size, |stored| stored.size);
+        let increments: u64 = self.log.iter().map(|part| uploaded(&part.stored, part.size)).sum();
+        increments >= least.max(uploaded(&self.full.stored, self.full.size))
     }
 
     fn last_part(&self) -> Option<&Part> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::iter::repeat_n;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -95,15 +96,16 @@ impl Retention {
         }
     }
 
-    /// The positions in `backups`, which has the oldest first, of those that are not kept. An extra backup never causes a regular one to expire.
+    /// The positions in `backups`, which has the oldest first, of those that are not kept.
+    ///
+    /// A regular backup and the extra ones after it count as one backup. So each rule keeps the same points in time as if there were no extra backups.
     pub(crate) fn surplus(&self, backups: &[Dated]) -> Vec<usize> {
-        let (positions, regular): (Vec<usize>, Vec<Dated>) =
-            backups.iter().copied().enumerate().filter(|(_, backup)| !backup.is_extra).unzip();
-        let without_extras: BTreeSet<usize> =
-            self.expired(&regular).into_iter().map(|at| positions[at]).collect();
-        let mut surplus = self.expired(backups);
-        surplus.retain(|at| backups[*at].is_extra || without_extras.contains(at));
-        surplus
+        let groups: Vec<&[Dated]> = backups.chunk_by(|_, next| next.is_extra).collect();
+        let merged: Vec<Dated> =
+            groups.iter().map(|group| Dated { time: group[0].time, ..group[group.len() - 1] }).collect();
+        let expired = BTreeSet::from_iter(self.expired(&merged));
+        let group_of_each = groups.iter().enumerate().flat_map(|(number, group)| repeat_n(number, group.len()));
+        group_of_each.enumerate().filter(|(_, group)| expired.contains(group)).map(|(at, _)| at).collect()
     }
 
     /// The positions of the backups that no rule keeps. A clock that jumps ahead adds calendar days and weeks, but no uptime. So a daily or weekly backup expires only if its age has passed the limit too.
@@ -142,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn an_extra_backup_displaces_no_other_and_expires_normally() {
+    fn extra_backups_do_not_change_which_times_are_kept() {
         let mut random = testkit::Random::new(1);
         for _ in 0..2_000 {
             let all = random.pick(&[0, DAY]);
@@ -150,19 +152,17 @@ mod tests {
                 Retention { newest: 1 + random.below(3), all, days: random.below(3), weeks: random.below(2) };
             let mut times: Vec<i64> = (0..8).map(|_| random.below(20 * DAY)).collect();
             times.sort_unstable();
-            let mut backups: Vec<Dated> = times.iter().map(|time| dated(*time, times[7] - time)).collect();
-            let (ordinary, extra) = (retention.surplus(&backups), random.below(8_usize));
-            let mut without = backups.clone();
-            without.remove(extra);
-            backups[extra].is_extra = true;
-            let surplus = retention.surplus(&backups);
-            assert_eq!(surplus.contains(&extra), ordinary.contains(&extra));
-            for at in surplus.into_iter().filter(|at| *at != extra) {
-                assert!(
-                    retention.surplus(&without).contains(&(at - usize::from(at > extra))),
-                    "{retention} {times:?}"
-                );
-            }
+            // Each backup covers the time until the next one.
+            let backups_at = |starts: &[usize]| -> Vec<Dated> {
+                let ends = starts[1..].iter().chain([&7]);
+                starts.iter().zip(ends).map(|(start, end)| dated(times[*start], times[7] - times[*end])).collect()
+            };
+            let regular: Vec<usize> = (0..8).filter(|at| *at == 0 || random.below(2) == 0).collect();
+            let mut all = backups_at(&Vec::from_iter(0..8));
+            (0..8).for_each(|at| all[at].is_extra = !regular.contains(&at));
+            let without_extras = retention.surplus(&backups_at(&regular));
+            let is_dropped = |at: &usize| without_extras.contains(&(regular.partition_point(|start| start <= at) - 1));
+            assert_eq!(retention.surplus(&all), Vec::from_iter((0..8).filter(is_dropped)), "{retention} {times:?}");
         }
     }
 

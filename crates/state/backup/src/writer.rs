@@ -40,6 +40,9 @@ use crate::session::Session;
 use crate::source::{Source, fingerprint};
 use crate::folder_checks::{FolderChecks, SCAN_PERIOD};
 
+/// Fewer bytes than this many increments of [`Plan::increment_bytes`] are replayed within seconds, and cause no extra full backup.
+const SHORT_REPLAY: u64 = 8;
+
 /// When backups are written, and which are kept.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
@@ -162,7 +165,7 @@ struct TermState {
     checks: FolderChecks,
     /// When this leader last requested a confirmation of its leadership that a quorum then gave.
     confirmed_at: Duration,
-    /// When the last full backup was made, or was due while nothing had changed.
+    /// When the last regular full backup was made, or was due while nothing had changed.
     full_at: i64,
     /// Whether a full backup was uploaded, and no manifest lists it yet.
     has_new_full: bool,
@@ -408,7 +411,9 @@ impl<S: Source> Writer<'_, S> {
         }
         archive.objects.end_stale_uploads(catalog.bucket_time() - GRACE).await?;
         let session = Session::begin(source, archive, catalog, self.is_forced).await?;
-        self.term_state.full_at = session.manifest.as_ref().map_or(0, |manifest| manifest.full.time);
+        let timeline = catalog.timelines().into_iter().find(|timeline| timeline.id == session.timeline);
+        let regular = timeline.as_ref().and_then(|own| own.manifests().rfind(|one| !one.full.is_extra));
+        self.term_state.full_at = regular.or(session.manifest.as_ref()).map_or(0, |one| one.full.time);
         let status = &mut self.control.state.lock().status;
         status.drilled = session.manifest.as_ref().and_then(|manifest| manifest.drilled);
         // An earlier leader's failed drill is reported only if drills are on, since otherwise no later drill could clear it.
@@ -598,7 +603,7 @@ impl<S: Source> Writer<'_, S> {
             return Some(Urgency::Scheduled);
         }
         if !self.plan.schedule.is_due(self.term_state.full_at, now) {
-            return None;
+            return self.is_replay_long().then_some(Urgency::Scheduled);
         }
         // Copies of an unchanged state would push out backups that differ.
         let has_changed = self.source.moments().newest(now).index > manifest.full.index;
@@ -607,6 +612,14 @@ impl<S: Source> Writer<'_, S> {
             self.report();
         }
         has_changed.then_some(Urgency::Scheduled)
+    }
+
+    /// Whether a restore would replay more bytes of increments than the last full backup has, which takes several times as long as reading that backup.
+    ///
+    /// An extra full backup then shortens the restore. The increments after each extra backup are at least as large as it, except after the last one before a regular backup, so the uploads at most double.
+    fn is_replay_long(&self) -> bool {
+        let least = SHORT_REPLAY.saturating_mul(self.plan.increment_bytes as u64);
+        self.manifest().is_some_and(|manifest| manifest.has_outgrown_full(least))
     }
 
     /// Whether a member whose data were later found to have diverged may have written the newest full backup.
@@ -626,7 +639,9 @@ impl<S: Source> Writer<'_, S> {
         self.prune_after_failures(self.term_state.fulls.failures);
         let result = match uploaded {
             Ok(full) => {
-                self.term_state.full_at = full.time;
+                if !full.is_extra {
+                    self.term_state.full_at = full.time;
+                }
                 self.term_state.has_new_full = true;
                 self.term_state.is_recorded = false;
                 if let Some(session) = &mut self.term_state.session {
@@ -654,7 +669,13 @@ impl<S: Source> Writer<'_, S> {
         let Writer { source, archive, attempts, .. } = *self;
         let record = self.record_to_repeat();
         let term = self.term_state.term.unwrap_or_default();
-        let is_extra = urgency == Urgency::Needed && self.is_full_suspect();
+        let is_extra = match urgency {
+            Urgency::Requested => false,
+            Urgency::Needed => self.is_full_suspect(),
+            Urgency::Scheduled => {
+                self.is_replay_long() && !self.plan.schedule.is_due(self.term_state.full_at, source.time())
+            }
+        };
         let upload = async move {
             if let Some(change) = record {
                 record::commit(source, change, term).await?;
@@ -768,7 +789,7 @@ impl<S: Source> Writer<'_, S> {
             let around = ranges.iter().find(|(from, to)| (from.index..=to.index).contains(&full.index));
             around.map_or(full, |(from, _)| *from)
         });
-        status.full = published.as_ref().map(|manifest| (*full_at, manifest.full.size));
+        status.full = published.as_ref().map(|manifest| (manifest.full.time.max(*full_at), manifest.full.size));
         status.failures = rounds.failures + fulls.failures;
         status.error = rounds.error.clone().or_else(|| fulls.error.clone());
     }

@@ -414,6 +414,12 @@ impl Cluster {
         inner.states.push((state, self.time()));
     }
 
+    /// Removes the rows of the last compaction from the database, as a member's compactor does.
+    pub(super) fn finish_compaction(&self) {
+        let store = self.inner.lock().shared.store.clone();
+        while store.compact_step(1_000).unwrap().state == mvcc::ProgressState::More {}
+    }
+
     /// The index of the last entry.
     pub(super) fn index(&self) -> u64 {
         self.inner.lock().log.len() as u64

@@ -1,10 +1,11 @@
 //! When the jobs of a leader run: after a death, a stop, a failure, and with a backlog.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use api::etcdserverpb::{CompactionRequest, InternalRaftRequest, PutRequest};
 use api::key_range::KeyRange;
 use apply::backups::Change;
 use futures_util::FutureExt as _;
@@ -12,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::cluster::{Cluster, Process};
 use super::{Bucket, CLUSTER, Damage, plan, simulate};
-use crate::{Archive, FailingStore, Job, Keys, Objects, Plan, Schedule, Until};
+use crate::{Archive, Catalog, FailingStore, Job, Keys, Manifest, Objects, Plan, Schedule, Until};
 
 const JOBS: [(Job, &str); 3] = [(Job::Full, "full"), (Job::Drill, "drill"), (Job::Pruning, "pruning")];
 
@@ -204,6 +205,50 @@ fn a_full_folder_is_pruned_to_the_retention_and_no_further() {
             assert_eq!(process.control.status().problem().is_some(), keeps_all);
         });
     }
+}
+
+#[test]
+fn extra_full_backups_bound_the_replay_and_move_neither_schedule_nor_retention() {
+    const INTERVAL: u64 = 900;
+    simulate(async || {
+        let mut scene = Scene::new();
+        scene.plan = Plan { schedule: Schedule::Every(INTERVAL as i64), retention: "2".parse().ok(), ..plan() };
+        let mut process = scene.lead(0);
+        // About 100 kB per minute to a database that stays smaller, and a new leader every five minutes.
+        for second in 1..=7 * INTERVAL / 2 {
+            if second % 3 == 0 {
+                let put = PutRequest { key: "hot".into(), value: vec![1; 5_000].into(), ..Default::default() };
+                scene.cluster.commit(InternalRaftRequest { put: Some(put), ..Default::default() });
+                let compaction = CompactionRequest { revision: scene.cluster.last().revision, physical: false };
+                scene.cluster.commit(InternalRaftRequest { compaction: Some(compaction), ..Default::default() });
+                scene.cluster.finish_compaction();
+            }
+            if second % 300 == 0 {
+                drop(process);
+                process = scene.lead((second / 300 % 3) as usize);
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
+        let catalog = Catalog::load(&scene.archive).await.unwrap();
+        let [timeline] = &catalog.timelines()[..] else { panic!("one timeline") };
+        let manifests: Vec<&Manifest> = timeline.manifests().collect();
+        let regular: Vec<i64> = manifests.iter().filter(|one| !one.full.is_extra).map(|one| one.full.time).collect();
+        assert_eq!(regular.len(), 2);
+        assert!((INTERVAL..INTERVAL + 60).contains(&((regular[1] - regular[0]) as u64)), "{regular:?}");
+        let [(from, to)] = timeline.ranges(&BTreeMap::new())[..] else { panic!("one range without gaps") };
+        assert_eq!(from.time, regular[0]);
+        assert!(to.time > regular[1] + 300);
+
+        let replayed = |one: &&Manifest| one.log.iter().map(|part| part.size).sum::<u64>();
+        let extras = || manifests.iter().filter(|one| one.full.is_extra);
+        assert!(extras().count() >= 5);
+        for one in &manifests {
+            assert!(replayed(one) < one.full.size + 100_000, "{} bytes after {}", replayed(one), one.full.size);
+        }
+        let with_extras: u64 = manifests.iter().map(|one| one.full.size + replayed(one)).sum();
+        let of_extras: u64 = extras().map(|one| one.full.size).sum();
+        assert!(2 * of_extras <= with_extras, "{of_extras} of {with_extras} bytes");
+    });
 }
 
 #[test]
