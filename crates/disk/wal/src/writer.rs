@@ -54,8 +54,6 @@ pub struct Wal {
     frontier: Arc<Mutex<Frontier>>,
     /// The offset of the next batch. Everything before it is durable.
     offset: u64,
-    /// Bytes of the last batch.
-    last_batch: u64,
     /// The zeros written behind `offset`.
     zeros: ZerosAhead,
     /// The end of the mark in the segment's head. A batch that begins there needs no mark of its own.
@@ -150,7 +148,6 @@ impl Wal {
             frontier: Frontier::new(vec![name], Arc::clone(&tail), offset),
             tail,
             offset,
-            last_batch: 0,
             zeros: ZerosAhead::default(),
             marked_at: offset,
             needs_mark: false,
@@ -196,7 +193,6 @@ impl Wal {
             segments,
             tail: file,
             offset: tail.offset,
-            last_batch: 0,
             zeros: ZerosAhead::default(),
             marked_at: 0,
             needs_mark: false,
@@ -290,13 +286,14 @@ impl Wal {
             return self.poisoned(WalError::Io { doing, path, source });
         }
         self.needs_mark = torn::could_look_torn(&self.encoder.buf, self.offset);
-        self.last_batch = self.encoder.buf.len() as u64;
-        self.offset += self.last_batch;
+        let length = self.encoder.buf.len() as u64;
+        self.zeros.record_batch(length);
+        self.offset += length;
         self.encoder.buf.clear();
         self.encoder.buf.shrink_to(KEEP_BUFFER);
         let mut frontier = Frontier::lock(&self.frontier);
         frontier.end = self.offset;
-        frontier.written += self.last_batch;
+        frontier.written += length;
         Ok(())
     }
 
@@ -315,7 +312,7 @@ impl Wal {
                 Err(e) => return self.poisoned(e),
             }
         }
-        let zeros = self.zeros.write(&*self.tail, self.offset, self.last_batch);
+        let zeros = self.zeros.write(&*self.tail, self.offset);
         let marked = self.write_mark_ahead();
         match zeros.and(marked) {
             Err(source) if !is_temporary(&source) => {

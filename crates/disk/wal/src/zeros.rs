@@ -4,8 +4,7 @@
 //! change of that mark to the journal. Where zeros were written before, a sync writes only the data. Readers
 //! see no difference.
 //!
-//! Such space is written twice, so only small batches get it: for a large one the journal is a small part of
-//! the cost.
+//! Such space is written twice, and for a large batch the journal is a small part of the cost. So zeros are written only while most of the recent bytes have come in small batches. Under Kubernetes they have not: pods would overwrite the zeros of each small lease update.
 
 use std::io;
 
@@ -18,6 +17,9 @@ const STEP: u64 = 256 << 10;
 /// Maximum length of a small batch, in bytes.
 const SMALL_BATCH: u64 = 8 << 10;
 
+/// After this many bytes in batches of one kind, the earlier batches no longer count.
+const RECENT: i64 = 32 << 10;
+
 /// Bytes of zeros written per call. Linux caches what one call writes in one folio, and each later write and
 /// sync walks over the whole folio that it touches.
 const PAGE: u64 = 4096;
@@ -28,16 +30,23 @@ const ZEROS: [u8; PAGE as usize] = [0; PAGE as usize];
 pub(crate) struct ZerosAhead {
     /// The offset at which the written zeros end.
     end: u64,
+    /// The bytes of recent small batches minus those of recent large ones, at most [`RECENT`] either way.
+    balance: i64,
 }
 
 impl ZerosAhead {
-    /// Writes the next zeros behind `log_end` if less than a small batch of them is left and the last batch,
-    /// of `batch` bytes, was small. The file does not grow.
+    /// Records that a batch of `length` bytes was written.
+    pub(crate) fn record_batch(&mut self, length: u64) {
+        let weight = if length <= SMALL_BATCH { length as i64 } else { -(length as i64) };
+        self.balance = (self.balance + weight).clamp(-RECENT, RECENT);
+    }
+
+    /// Writes the next zeros behind `log_end` if less than a small batch of them is left, and small batches prevail. The file does not grow.
     ///
     /// # Errors
     /// Those of the file. These zeros are not written again.
-    pub(crate) fn write(&mut self, file: &dyn DiskFile, log_end: u64, batch: u64) -> io::Result<()> {
-        if batch > SMALL_BATCH || self.end >= log_end + SMALL_BATCH {
+    pub(crate) fn write(&mut self, file: &dyn DiskFile, log_end: u64) -> io::Result<()> {
+        if self.balance < 0 || self.end >= log_end + SMALL_BATCH {
             return Ok(());
         }
         // The sector that the log ends in is durable and must not be overwritten.
@@ -82,12 +91,12 @@ mod tests {
     #[test]
     fn zeros_stay_ahead_of_small_batches_and_within_the_file() {
         let (file, mut ahead) = (file(), ZerosAhead::default());
-        ahead.write(&*file, 700, 300).unwrap();
+        ahead.write(&*file, 700).unwrap();
         assert_eq!(zeros(&*file), (1024, 1024 + STEP), "the sector that the log ends in is left alone");
-        ahead.write(&*file, 1024 + STEP - SMALL_BATCH, 300).unwrap();
+        ahead.write(&*file, 1024 + STEP - SMALL_BATCH).unwrap();
         assert_eq!(zeros(&*file), (1024, 1024 + STEP), "there is room for the next batch");
         for log_end in [1025 + STEP - SMALL_BATCH, 1024 + 2 * STEP, 1024 + 3 * STEP] {
-            ahead.write(&*file, log_end, 300).unwrap();
+            ahead.write(&*file, log_end).unwrap();
         }
         assert_eq!(zeros(&*file), (1024, 3 * STEP + 100), "up to the end of the file, which does not grow");
     }
@@ -95,10 +104,15 @@ mod tests {
     #[test]
     fn large_batches_are_written_once() {
         let (file, mut ahead) = (file(), ZerosAhead::default());
-        ahead.write(&*file, 512, SMALL_BATCH + 1).unwrap();
+        // Pods, with ten small batches between two of them.
+        for batch in (0..100).flat_map(|_| [10_000].into_iter().chain([500; 10])) {
+            ahead.record_batch(batch);
+            ahead.write(&*file, 512).unwrap();
+        }
         let size = file.size().unwrap();
         assert_eq!(zeros(&*file), (size, size));
-        ahead.write(&*file, 40 << 10, SMALL_BATCH).unwrap();
+        (0..4).for_each(|_| ahead.record_batch(SMALL_BATCH));
+        ahead.write(&*file, 40 << 10).unwrap();
         assert_eq!(zeros(&*file), (40 << 10, (40 << 10) + STEP));
     }
 }
