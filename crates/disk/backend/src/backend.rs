@@ -441,9 +441,17 @@ impl Backend {
     /// # Errors
     /// If the store has failed.
     pub fn view(&self) -> Result<View, Error> {
-        self.shared.clients.record_read();
-        self.shared.health.check()?;
+        self.begin_read()?;
         Ok(View::new(self.shared.snapshot(), self.shared.health.clone()))
+    }
+
+    /// Records a client's read, so that background work slows down. A caller that serves the read from its own cache calls this instead of [`Backend::view`].
+    ///
+    /// # Errors
+    /// If the store has failed.
+    pub fn begin_read(&self) -> Result<(), Error> {
+        self.shared.clients.record_read();
+        self.shared.health.check()
     }
 
     /// Calls `visit` with the key and value of every entry of a table in key order, including sealed changes.

@@ -242,6 +242,29 @@ fn request_cost_is_bounded_by_response_size_and_tree_depth() {
 }
 
 #[test]
+fn a_put_searches_the_index_once() {
+    let mut state = State::new(20_000, 10);
+    let store = state.member.shared.store.clone();
+    let search = planted::work::of(|| assert!(store.latest(&key(1)).is_some()));
+    let put = |key| PutRequest { key, ..PutRequest::default() };
+    assert_eq!(planted::work::of(|| state.apply(put(key(7)))), search, "an existing key");
+    assert_eq!(planted::work::of(|| state.apply(put("/k/new".into()))), search, "a new key");
+    let update = TxnRequest {
+        compare: vec![Compare {
+            key: key(9),
+            target: CompareTarget::Mod.into(),
+            target_union: Some(TargetUnion::ModRevision(store.latest(&key(9)).unwrap().0.mod_revision.main)),
+            ..Compare::default()
+        }],
+        success: vec![RequestOp { request: Some(Request::RequestPut(put(key(9)))) }],
+        failure: Vec::new(),
+    };
+    let revision = store.current_revision();
+    assert_eq!(planted::work::of(|| state.apply(update)), search, "a comparison and a put");
+    assert_eq!(store.current_revision(), revision + 1);
+}
+
+#[test]
 fn a_watch_that_scans_history_reads_no_values_of_other_keys() {
     let [short, long] = [600, 20_000].map(|length| {
         let mut state = State::new(2_000, length);

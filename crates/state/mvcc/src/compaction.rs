@@ -3,6 +3,7 @@
 //! A row is *dead* if no read at or after the compacted revision can see it. The physical compaction handles the dead rows in *windows* of bounded size, oldest first. Two *markers* in the table `meta` store the scheduled and the finished revision, so that the work resumes after a restart.
 
 use std::fmt;
+use std::sync::Arc;
 
 use backend::{RowKey, Table, TableOp};
 use bytes::Bytes;
@@ -134,7 +135,8 @@ impl Writer {
         if revision > state.current {
             return Err(CompactError::Future { current_revision: state.current });
         }
-        state.retained_view.retain_view(&self.shared.backend);
+        let record_cache = Arc::clone(state.row_handles.record_cache());
+        state.row_handles.retain_view(record_cache);
         state.compact = revision;
         Ok(marker(SCHEDULED, revision))
     }

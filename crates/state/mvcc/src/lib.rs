@@ -27,7 +27,7 @@
 //!   present walks no keys.
 //! - `write`: a transaction keeps its changes apart (`overlay`) and installs them before it publishes the
 //!   revision. `read`, `select` and `fetch` execute a `query`: they first choose versions by the index
-//!   alone, then read their records into few large buffers (`chunks`). A `list` reads them on demand, so that a long
+//!   alone, then read their records into few large buffers (`chunks`). A `list` reads them on demand through `rows`, so that a long
 //!   response is never in memory as a whole, and `cost` estimates a query before it runs. `record_cache` caches the records of single keys.
 //! - `replay` reads history in order of revisions, for watchers that are behind; `changes` visits it without copying.
 //! - `usage`, `search`, `versions` and `differences` (in `inspect`) serve operators: what occupies the space, what a key was, and what has changed. They rely
@@ -80,6 +80,7 @@ mod read;
 mod record;
 mod replay;
 mod revision;
+mod rows;
 mod runs;
 mod select;
 mod sizes;

@@ -2,61 +2,19 @@
 //!
 //! The index has the length of every record, so the size of a response is known before any of it is read. A
 //! [`RecordList`] keeps 16 bytes for each record, and the caller reads the records in parts while it sends them.
-//!
-//! A list holds no [`View`] between two reads, because a view keeps buffered rows and freed pages alive. Only a compaction or the installation of a snapshot can remove its rows, and both first save a view for the existing lists ([`RetainedView`]).
 
 use std::fmt;
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
 
-use backend::{Backend, View};
 use bytes::BytesMut;
 
 use crate::error::{ReadError, missing_row};
-use crate::fetch::{Fetch, is_dense};
-use crate::record_cache::{self, RecordCache};
+use crate::fetch::is_dense;
+use crate::record_cache;
 use crate::key_list::KeyList;
-use crate::overlay::Overlay;
 use crate::query::Records;
 use crate::select::{Stored, StoredList};
-use crate::store::Shared;
-
-/// A slot that lists share with the store. It is empty until the next compaction or snapshot installation, which saves a view of the rows there before it removes any.
-#[derive(Clone, Default)]
-pub(crate) struct RetainedView(Arc<OnceLock<View>>);
-
-impl RetainedView {
-    /// If any list shares this slot, saves a view of the current rows in it, and starts a new slot for later lists. Call it under the write lock of the state, before rows become removable.
-    pub(crate) fn retain_view(&mut self, backend: &Backend) {
-        // The error of `view` can be ignored: the backend has then failed, and every later read reports that. Planted: rows-gone-after-miss.
-        if Arc::strong_count(&self.0) > 1
-            && !planted::is("rows-gone-after-miss")
-            && let Ok(view) = backend.view()
-        {
-            std::mem::take(self).0.get_or_init(|| view);
-        }
-    }
-}
-
-/// The handles through which a list reads its rows.
-#[derive(Clone)]
-pub(crate) struct Rows {
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) retained_view: RetainedView,
-    pub(crate) record_cache: Arc<RecordCache>,
-}
-
-impl Rows {
-    pub(crate) fn fetch<'a>(&'a self, overlay: Option<&'a Overlay>) -> Result<Fetch<'a>, ReadError> {
-        // The lock keeps a compaction from starting between the check and the view.
-        let _state = self.shared.state.read();
-        let view = match self.retained_view.0.get() {
-            Some(view) => view.clone(),
-            None => self.shared.backend.view()?,
-        };
-        Ok(Fetch::new(view, overlay, &self.record_cache))
-    }
-}
+use crate::rows::Rows;
 
 /// The records of a response, in order. They stay readable whatever is compacted meanwhile.
 pub struct RecordList(List);
@@ -190,13 +148,12 @@ impl RecordList {
                 return Ok(());
             }
         };
-        let fetch = rows.fetch(None)?;
         // Only reads of a single key use the cache of records.
         if let ([one], 1) = (stored, self.len())
             && one.length as usize <= record_cache::MAX_RECORD
         {
-            if rows.record_cache.visit(one.revision(), &mut append).is_none() {
-                let record = fetch.fetch(stored)?.remove(0).0;
+            if !rows.visit_cached(one.revision(), &mut append)? {
+                let record = rows.fetch(None)?.fetch(stored)?.remove(0).0;
                 if record.len() != one.length as usize {
                     return Err(missing_row(one.revision()));
                 }
@@ -207,7 +164,7 @@ impl RecordList {
         let mut begins: Vec<usize> = Vec::with_capacity(stored.len());
         let mut changed = None;
         let places = stored.iter().map(Stored::revision).zip(0..).collect();
-        fetch.visit(places, |place, bytes| {
+        rows.fetch(None)?.visit(places, |place, bytes| {
             if bytes.len() != stored[place].length as usize {
                 changed = Some(stored[place].revision());
             } else if let Some(&begin) = begins.get(place) {

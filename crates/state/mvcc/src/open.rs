@@ -20,6 +20,7 @@ use crate::history::{KeyHistory, Version};
 use crate::index::{Builder, Index};
 use crate::record::{Header, Malformed, is_bump};
 use crate::revision::Revision;
+use crate::rows::RowHandles;
 use crate::runs::{self, Batch, Run};
 use crate::store::State;
 
@@ -44,7 +45,7 @@ const PIECES_PER_THREAD: usize = 8;
 pub(crate) fn rebuild(
     view: &View,
     meta: impl Fn(&[u8]) -> Result<Option<Bytes>, backend::Error>,
-) -> Result<(State, Sweep, Opened), ReadError> {
+) -> Result<(Rebuilt, Sweep, Opened), ReadError> {
     let threads =
         if view.approximate_rows()? < MIN_ROWS_FOR_THREADS { 1 } else { Machine::detect().startup_threads() };
     let pieces = view.split(if threads == 1 { 1 } else { threads * PIECES_PER_THREAD })?;
@@ -58,8 +59,8 @@ pub(crate) fn rebuild(
     let rows = pieces.iter().map(|piece| piece.rows).sum();
     let (index, leases) = build(pieces.into_iter().flat_map(|piece| piece.runs).collect());
     let opened = Opened { leases, keys: index.live() as usize, rows };
-    let (state, sweep) = resume(IndexedRows { index, newest: newest.unwrap_or(1), bump }, meta)?;
-    Ok((state, sweep, opened))
+    let (rebuilt, sweep) = resume(IndexedRows { index, newest: newest.unwrap_or(1), bump }, meta)?;
+    Ok((rebuilt, sweep, opened))
 }
 
 /// The index of a store, detached so that the store can be reopened without reading its rows again.
@@ -76,29 +77,32 @@ impl std::fmt::Debug for IndexedRows {
     }
 }
 
-/// Builds the store's state from an index and from the compaction markers in the table `meta`.
+/// The part of a store's [`State`] that follows from its rows and its compaction markers.
+pub(crate) struct Rebuilt {
+    index: Index,
+    pub(crate) current: i64,
+    compact: i64,
+    bump: Option<Revision>,
+}
+
+impl Rebuilt {
+    pub(crate) fn into_state(self, row_handles: RowHandles) -> State {
+        let Rebuilt { index, current, compact, bump } = self;
+        State { index, current, is_committing: false, compact, bump, row_handles, page_counts: Default::default() }
+    }
+}
+
+/// Combines an index with the compaction markers in the table `meta`.
 pub(crate) fn resume(
     IndexedRows { index, newest, bump }: IndexedRows,
     meta: impl Fn(&[u8]) -> Result<Option<Bytes>, backend::Error>,
-) -> Result<(State, Sweep), ReadError> {
+) -> Result<(Rebuilt, Sweep), ReadError> {
     let scheduled = compaction::read_marker(&meta, compaction::SCHEDULED)?.unwrap_or(-1);
     let finished = compaction::read_marker(&meta, compaction::FINISHED)?.unwrap_or(-1);
     let compact = scheduled.max(finished);
     // The current revision is at least the compacted one, even if no row of it is left. A new store begins at 1.
     let current = newest.max(bump.map_or(1, |bump| bump.main)).max(compact).max(1);
-    Ok((
-        State {
-            page_counts: Default::default(),
-            index,
-            current,
-            is_committing: false,
-            compact,
-            bump,
-            retained_view: Default::default(),
-            record_cache: Default::default(),
-        },
-        Sweep::resumed(finished, scheduled),
-    ))
+    Ok((Rebuilt { index, current, compact, bump }, Sweep::resumed(finished, scheduled)))
 }
 
 /// The rows of a range of revisions.

@@ -12,7 +12,8 @@ use crate::error::ReadError;
 use crate::events::{Events, Span};
 use crate::history::KeyHistory;
 use crate::index::Index;
-use crate::list::{RecordList, Rows};
+use crate::list::RecordList;
+use crate::rows::Rows;
 use crate::read::MAX_KEYS_UNDER_LOCK;
 use crate::record::Record;
 use crate::select::Stored;
@@ -58,11 +59,7 @@ impl Store {
     pub fn previous(&self, events: &Events) -> PreviousRecords {
         let state = self.shared.state.read();
         let (oldest, all) = (state.compact.max(1), 0..events.len());
-        let rows = Rows {
-            shared: Arc::clone(&self.shared),
-            retained_view: state.retained_view.clone(),
-            record_cache: Arc::clone(&state.record_cache),
-        };
+        let rows = state.row_handles.rows();
         if events.len() <= MAX_KEYS_UNDER_LOCK {
             return PreviousRecords(Lookup::All(find(&state.index, oldest, events, all, rows)));
         }

@@ -8,7 +8,8 @@ use api::key_range::KeyRange;
 use crate::error::ReadError;
 use crate::history::KeyInfo;
 use crate::index::Index;
-use crate::list::{RecordList, Rows};
+use crate::list::RecordList;
+use crate::rows::Rows;
 use crate::overlay::Overlay;
 use crate::page_counts::PageCounts;
 use crate::query::{RangeQuery, RangeResult};
@@ -100,7 +101,7 @@ impl State {
 impl Shared {
     /// Executes a query. `overlay` has the uncommitted changes of the reading transaction.
     pub(crate) fn range(
-        self: &Arc<Self>,
+        &self,
         query: &RangeQuery,
         overlay: Option<&Overlay>,
     ) -> Result<RangeResult, ReadError> {
@@ -115,7 +116,7 @@ impl Shared {
 
     /// Like [`range`](Self::range), but does not read the records. Records that are in `overlay` can be read once the transaction has committed.
     pub(crate) fn select(
-        self: &Arc<Self>,
+        &self,
         query: &RangeQuery,
         overlay: Option<&Overlay>,
     ) -> Result<Selected, ReadError> {
@@ -130,7 +131,7 @@ impl Shared {
 
     /// Returns the current revision, the versions that match a query, and the handle to their rows. All are obtained under one lock, so a later compaction changes none of them.
     fn pick(
-        self: &Arc<Self>,
+        &self,
         query: &RangeQuery,
         overlay: Option<&Overlay>,
     ) -> Result<(i64, Selection, Rows), ReadError> {
@@ -140,8 +141,7 @@ impl Shared {
             Some(selection) => IndexMatches::Selection(selection),
             None => IndexMatches::Snapshot(state.index.clone(), Arc::clone(&state.page_counts)),
         };
-        let rows =
-            Rows { shared: Arc::clone(self), retained_view: state.retained_view.clone(), record_cache: Arc::clone(&state.record_cache) };
+        let rows = state.row_handles.rows();
         drop(state);
         let mut selection = match found {
             IndexMatches::Selection(selection) => selection,

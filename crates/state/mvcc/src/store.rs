@@ -1,5 +1,6 @@
 //! The handles of the store: many readers, one writer.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 
 use api::key_range::KeyRange;
@@ -11,9 +12,9 @@ use crate::error::ReadError;
 use crate::hash::HashKv;
 use crate::history::KeyInfo;
 use crate::record_cache::RecordCache;
-use crate::index::Index;
-use crate::list::RetainedView;
-use crate::open::{self, IndexedRows, Opened};
+use crate::index::{Index, Position};
+use crate::rows::RowHandles;
+use crate::open::{self, IndexedRows, Opened, Rebuilt};
 use crate::page_counts::PageCounts;
 use crate::revision::Revision;
 use crate::sizes::Sizes;
@@ -29,6 +30,8 @@ pub struct Writer {
     pub(crate) shared: Arc<Shared>,
     /// The current revision. Only this writer changes it, so it reads it without a lock.
     pub(crate) current: i64,
+    /// The last key that a transaction has searched for in the index, and the result. Kubernetes compares each key before it puts it.
+    pub(crate) last_search: RefCell<(Vec<u8>, Option<Position>)>,
 }
 
 pub(crate) struct Shared {
@@ -54,10 +57,8 @@ pub(crate) struct State {
     pub(crate) compact: i64,
     /// The revision of the last bump row.
     pub(crate) bump: Option<Revision>,
-    /// The slot in which the next compaction saves a view, for the lists that were selected since the last compaction.
-    pub(crate) retained_view: RetainedView,
-    /// The cache of records for reads of single keys.
-    pub(crate) record_cache: Arc<RecordCache>,
+    /// The handles through which selections read their rows.
+    pub(crate) row_handles: RowHandles,
     /// The cached counts of paginated lists at past revisions.
     pub(crate) page_counts: Arc<PageCounts>,
 }
@@ -70,9 +71,9 @@ impl Store {
     pub fn open(backend: Backend) -> Result<(Store, Writer, Opened), ReadError> {
         let meta = |name: &[u8]| backend.table_get(Table::Meta, name);
         let random_reads = backend.expect_random_reads();
-        let (state, sweep, opened) = open::rebuild(&backend.view()?, meta)?;
+        let (rebuilt, sweep, opened) = open::rebuild(&backend.view()?, meta)?;
         drop(random_reads);
-        let (store, writer) = Store::of(backend, state, sweep);
+        let (store, writer) = Store::of(backend, rebuilt, sweep);
         Ok((store, writer, opened))
     }
 
@@ -92,12 +93,13 @@ impl Store {
         bumped_to: Option<i64>,
     ) -> Result<(Store, Writer), ReadError> {
         let bump = bumped_to.map(|main| Revision::new(main, 0)).or(rows.bump);
-        let (state, sweep) =
+        let (rebuilt, sweep) =
             open::resume(IndexedRows { bump, ..rows }, |name| backend.table_get(Table::Meta, name))?;
-        Ok(Store::of(backend, state, sweep))
+        Ok(Store::of(backend, rebuilt, sweep))
     }
 
-    fn of(backend: Backend, state: State, sweep: Sweep) -> (Store, Writer) {
+    fn of(backend: Backend, rebuilt: Rebuilt, sweep: Sweep) -> (Store, Writer) {
+        let state = rebuilt.into_state(RowHandles::new(backend.clone(), Arc::default()));
         let current = state.current;
         let shared = Arc::new(Shared {
             backend,
@@ -106,12 +108,12 @@ impl Store {
             sweep: Mutex::new(sweep),
             compacted_hashes: Mutex::default(),
         });
-        (Store { shared: Arc::clone(&shared) }, Writer { shared, current })
+        (Store { shared: Arc::clone(&shared) }, Writer { shared, current, last_search: RefCell::default() })
     }
 
     /// Sets the capacity of the cache for reads of single keys, in bytes. A new store has no cache.
     pub fn set_record_cache(&self, bytes: usize) {
-        self.shared.state.write().record_cache = Arc::new(RecordCache::new(bytes));
+        self.shared.state.write().row_handles.retain_view(Arc::new(RecordCache::new(bytes)));
     }
 
     /// The revision of the latest transaction that wrote something.
@@ -145,7 +147,7 @@ impl Store {
 /// A snapshot from another member that is ready for [`Writer::install`]: it is complete on disk, and its index is built.
 pub struct Prepared<'a> {
     incoming: Incoming<'a>,
-    state: State,
+    rebuilt: Rebuilt,
     sweep: Sweep,
     opened: Opened,
 }
@@ -157,8 +159,8 @@ impl<'a> Prepared<'a> {
     /// When it cannot be read.
     pub fn new(incoming: Incoming<'a>) -> Result<Prepared<'a>, ReadError> {
         let meta = |name: &[u8]| incoming.table_get(Table::Meta, name);
-        let (state, sweep, opened) = open::rebuild(&incoming.view(), meta)?;
-        Ok(Prepared { incoming, state, sweep, opened })
+        let (rebuilt, sweep, opened) = open::rebuild(&incoming.view(), meta)?;
+        Ok(Prepared { incoming, rebuilt, sweep, opened })
     }
 
     /// See [`Incoming::keep`].
@@ -177,24 +179,26 @@ impl Writer {
     /// # Errors
     /// When the new state cannot be installed, or is of an older revision.
     pub fn install(&mut self, prepared: Prepared<'_>) -> Result<Opened, ReadError> {
-        let Prepared { incoming, mut state, sweep, opened } = prepared;
-        if state.current < self.current {
+        let Prepared { incoming, rebuilt, sweep, opened } = prepared;
+        if rebuilt.current < self.current {
             let what = format!(
                 "the snapshot ends at revision {}, but this member is already at revision {}, so its data \
                  differs from the sender's. Keep a copy of the data directory, and replace this member",
-                state.current, self.current
+                rebuilt.current, self.current
             );
             return Err(ReadError::Storage(backend::Error::Body(what)));
         }
         // The lock excludes compaction steps, whose removals would hit the new state.
         let mut old_sweep = self.shared.sweep.lock();
         let installed = self.shared.backend.install(incoming).map_err(ReadError::Storage)?;
-        self.current = state.current;
+        self.current = rebuilt.current;
+        self.last_search.take();
         let old = {
             let mut shown = self.shared.state.write();
-            shown.retained_view.retain_view(&self.shared.backend);
+            let record_cache = Arc::new(RecordCache::new(shown.row_handles.record_cache().capacity()));
+            shown.row_handles.retain_view(Arc::clone(&record_cache));
             installed.publish();
-            state.record_cache = Arc::new(RecordCache::new(shown.record_cache.capacity()));
+            let state = rebuilt.into_state(RowHandles::new(self.shared.backend.clone(), record_cache));
             std::mem::replace(&mut *shown, state)
         };
         *old_sweep = sweep;

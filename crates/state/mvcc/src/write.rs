@@ -6,6 +6,7 @@ use std::sync::Arc;
 use api::key_range::KeyRange;
 use bytes::Bytes;
 use parking_lot::RwLockWriteGuard;
+use smallvec::SmallVec;
 
 use crate::deleted_keys::IndexSource;
 use crate::deletions::Packer;
@@ -13,6 +14,7 @@ use crate::error::{ReadError, missing_row};
 use crate::event::Event;
 use crate::events::Events;
 use crate::history::KeyInfo;
+use crate::index::Position;
 use crate::overlay::Overlay;
 use crate::query::{RangeQuery, RangeResult};
 use crate::read::Selected;
@@ -34,6 +36,8 @@ pub struct Committed {
 pub struct WriteTxn<'a> {
     writer: &'a mut Writer,
     overlay: Overlay,
+    /// For each put that has searched the index: its position among the changes, and that of its key in the index.
+    positions: SmallVec<[(usize, Position); 1]>,
     /// The index snapshot from which the keys of long deletions are read on demand. Set once the deleted keys exceed [`COPIED_KEY_BYTES`].
     index_source: OnceCell<Arc<IndexSource>>,
 }
@@ -41,7 +45,7 @@ pub struct WriteTxn<'a> {
 impl Writer {
     /// Begins a transaction.
     pub fn begin(&mut self) -> WriteTxn<'_> {
-        WriteTxn { writer: self, overlay: Overlay::default(), index_source: OnceCell::new() }
+        WriteTxn { writer: self, overlay: Overlay::default(), positions: SmallVec::new(), index_source: OnceCell::new() }
     }
 
     /// The revision of the latest transaction that wrote something.
@@ -99,15 +103,23 @@ impl WriteTxn<'_> {
 
     /// The metadata of a key; `None` if it does not exist.
     pub fn lookup(&self, key: &[u8]) -> Option<KeyInfo> {
-        match self.overlay.latest(key) {
-            Some(event) if event.tombstone => None,
-            Some(event) => Some(event.version().info()),
-            None => {
-                let state = self.writer.shared.state.read();
-                let history = state.index.get(key)?;
-                history.is_live().then(|| history.latest().info())
-            }
+        self.find(key).0
+    }
+
+    /// The metadata of a key if it exists, and its position in the index unless this transaction has changed the key.
+    fn find(&self, key: &[u8]) -> (Option<KeyInfo>, Option<Position>) {
+        if let Some(event) = self.overlay.latest(key) {
+            return ((!event.tombstone).then(|| event.version().info()), None);
         }
+        let index = &self.writer.shared.state.read().index;
+        let (last_key, last_position) = &mut *self.writer.last_search.borrow_mut();
+        last_position.take_if(|position| !index.is_current(position) || last_key != key);
+        let position = last_position.get_or_insert_with(|| {
+            key.clone_into(last_key);
+            index.locate(key)
+        });
+        let live = index.history_at(position).filter(|history| history.is_live());
+        (live.map(|history| history.latest().info()), Some(position.clone()))
     }
 
     /// The record of a key; `None` if it does not exist.
@@ -133,7 +145,8 @@ impl WriteTxn<'_> {
     /// of a connection's buffer, which must not live as long as the key.
     pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) -> Option<KeyInfo> {
         assert!(!key.is_empty(), "the empty key is refused before it gets here");
-        let before = self.lookup(&key);
+        let (before, position) = self.find(&key);
+        self.positions.extend(position.map(|position| (self.overlay.len(), position)));
         let at = self.next_change();
         let (create_revision, version) = match &before {
             Some(info) => (info.create_revision, info.version + 1),
@@ -213,6 +226,7 @@ impl WriteTxn<'_> {
         let mut state = shared.state.write();
         assert_eq!(state.current + 1, revision, "revisions are published one by one");
         state.is_committing = true;
+        let mut positions = self.positions.iter().peekable();
         for at in 0..count {
             if at > 0 && at % CHANGES_PER_STEP == 0 {
                 // Lets waiting readers in. They read at the previous revision, and ignore the new versions.
@@ -221,7 +235,10 @@ impl WriteTxn<'_> {
             if let Some(index_source) = self.index_source.get().filter(|_| at % CHANGES_PER_SNAPSHOT == 0) {
                 index_source.advance(&state.index, false);
             }
-            state.index.push(&events.key(at), events.version(at));
+            match positions.next_if(|(change, _)| *change == at) {
+                Some((_, position)) => state.index.push_at(position, &events.key(at), events.version(at)),
+                None => state.index.push(&events.key(at), events.version(at)),
+            }
         }
         if let Some(index_source) = self.index_source.get() {
             // The final snapshot is taken before the revision is published, so no compaction can have removed the deleted keys from it.

@@ -72,7 +72,7 @@ impl Builder {
             level = above;
         }
         let (_, root) = level.pop().expect("a level has at least one node");
-        Index { root }
+        Index { root, shape: 0 }
     }
 
     fn close(&mut self) {

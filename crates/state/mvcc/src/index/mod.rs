@@ -31,6 +31,7 @@ use std::sync::Arc;
 
 use api::key_range::KeyRange;
 use planted::work;
+use smallvec::SmallVec;
 
 pub(crate) use self::build::Builder;
 pub(crate) use self::keys::common_length;
@@ -43,6 +44,19 @@ use crate::sizes::Sizes;
 #[derive(Clone)]
 pub(crate) struct Index {
     root: Child,
+    /// Increases whenever a key may have moved within the tree, which makes each earlier [`Position`] outdated.
+    shape: u64,
+}
+
+/// Where a key is in the index, or where it would be inserted. A write that has looked its key up needs no second search.
+#[derive(Clone)]
+pub(crate) struct Position {
+    /// The [`Index::shape`] at the time of the search.
+    shape: u64,
+    /// The child that leads to the key in each inner node, from the root down.
+    children: SmallVec<[u8; 16]>,
+    /// The result of the search in the leaf: `Ok` if the key is there.
+    in_leaf: Result<usize, usize>,
 }
 
 /// The order in which keys are visited.
@@ -69,7 +83,42 @@ impl Direction {
 impl Index {
     #[cfg(test)]
     pub(crate) fn new() -> Index {
-        Index { root: Child::empty() }
+        Index { root: Child::empty(), shape: 0 }
+    }
+
+    /// Searches for a key.
+    pub(crate) fn locate(&self, key: &[u8]) -> Position {
+        let mut node = &*self.root.node;
+        let mut children = SmallVec::new();
+        loop {
+            work::count(1);
+            match node {
+                Node::Leaf(leaf) => return Position { shape: self.shape, children, in_leaf: leaf.keys.search(key) },
+                Node::Inner(inner) => {
+                    let at = inner.separators.upper_bound(key);
+                    const { assert!(node::FAN_OUT <= u8::MAX as usize) };
+                    children.push(at as u8);
+                    node = &inner.children[at].node;
+                }
+            }
+        }
+    }
+
+    /// Whether no key has moved since this index returned `position`.
+    pub(crate) fn is_current(&self, position: &Position) -> bool {
+        position.shape == self.shape
+    }
+
+    /// The history of the key at a position, which must be [current](Index::is_current). `None` if the key is not in the index.
+    pub(crate) fn history_at(&self, position: &Position) -> Option<&KeyHistory> {
+        let mut node = &*self.root.node;
+        let mut children = position.children.iter();
+        loop {
+            match node {
+                Node::Leaf(leaf) => return Some(&leaf.histories[position.in_leaf.ok()?]),
+                Node::Inner(inner) => node = &inner.children[usize::from(*children.next()?)].node,
+            }
+        }
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Option<&KeyHistory> {
@@ -113,7 +162,17 @@ impl Index {
 
     /// Adds a version to a key, which may be new.
     pub(crate) fn push(&mut self, key: &[u8], version: Version) {
-        let Some(split) = self.root.push(key, version).split else { return };
+        self.push_at(&self.locate(key), key, version);
+    }
+
+    /// Adds a version to the key for which [`Index::locate`] has returned `position`. The key is searched for again only if the position is outdated.
+    pub(crate) fn push_at(&mut self, position: &Position, key: &[u8], version: Version) {
+        if !self.is_current(position) {
+            return self.push(key, version);
+        }
+        self.shape += u64::from(position.in_leaf.is_err());
+        let pushed = self.root.push(&position.children, position.in_leaf, key, version);
+        let Some(split) = pushed.split else { return };
         let mut separators = Keys::new();
         separators.push(&split.separator);
         let left = std::mem::replace(&mut self.root, Child::empty());
@@ -203,6 +262,7 @@ impl Index {
 
     /// Visits the histories in the leaf of key `from`, and removes the keys for which `visit` returns [`VersionsLeft::Nothing`].
     pub(crate) fn sweep_leaf(&mut self, from: &[u8], mut visit: impl FnMut(&mut KeyHistory) -> VersionsLeft) {
+        self.shape += 1;
         sweep(&mut self.root, from, &mut visit);
         self.drop_empty_levels();
     }

@@ -70,14 +70,13 @@ impl Child {
         Child { sizes: node.sizes(), node: Arc::new(node), newest }
     }
 
-    /// Adds a version to a key in this subtree. Nodes that a snapshot shares are copied, others changed in place.
-    pub(super) fn push(&mut self, key: &[u8], version: Version) -> Pushed {
-        planted::work::count(1);
+    /// Adds a version to a key in this subtree. `children` and `in_leaf` lead to the key, as in a [`Position`](super::Position). Nodes that a snapshot shares are copied, others changed in place.
+    pub(super) fn push(&mut self, children: &[u8], in_leaf: Result<usize, usize>, key: &[u8], version: Version) -> Pushed {
         self.newest = self.newest.max(version.main);
         self.sizes += version.sizes();
         let pushed = match Arc::make_mut(&mut self.node) {
-            Node::Leaf(leaf) => leaf.push(key, version),
-            Node::Inner(inner) => inner.push(key, version),
+            Node::Leaf(leaf) => leaf.push(in_leaf, key, version),
+            Node::Inner(inner) => inner.push(children, in_leaf, key, version),
         };
         self.sizes -= pushed.replaced;
         if let Some(split) = &pushed.split {
@@ -97,8 +96,8 @@ pub(super) struct Pushed {
 }
 
 impl Leaf {
-    fn push(&mut self, key: &[u8], version: Version) -> Pushed {
-        let at = match self.keys.search(key) {
+    fn push(&mut self, position: Result<usize, usize>, key: &[u8], version: Version) -> Pushed {
+        let at = match position {
             Ok(at) => {
                 let before = self.histories[at].latest().sizes();
                 self.histories[at].push(version);
@@ -151,9 +150,9 @@ impl Leaf {
 }
 
 impl Inner {
-    fn push(&mut self, key: &[u8], version: Version) -> Pushed {
-        let at = self.separators.upper_bound(key);
-        let Pushed { replaced, split } = self.children[at].push(key, version);
+    fn push(&mut self, children: &[u8], in_leaf: Result<usize, usize>, key: &[u8], version: Version) -> Pushed {
+        let at = usize::from(children[0]);
+        let Pushed { replaced, split } = self.children[at].push(&children[1..], in_leaf, key, version);
         let Some(split) = split else { return Pushed { replaced, split } };
         self.separators.insert(at, &split.separator);
         make_room(&mut self.children, 1);

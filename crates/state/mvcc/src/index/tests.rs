@@ -166,15 +166,19 @@ fn run(seed: u64, steps: i64, mut key: impl FnMut(&mut Random) -> Vec<u8>) {
     let mut index = Index::new();
     let mut model = Model::new();
     let mut snapshots: Vec<(Index, Model)> = Vec::new();
+    // Each key is located one step early, so that another write or a compaction may outdate its position.
+    let mut next = key(&mut rng);
+    let mut next_position = index.locate(&next);
     for main in 1..=steps {
-        let name = key(&mut rng);
+        let name = std::mem::replace(&mut next, key(&mut rng));
+        let position = std::mem::replace(&mut next_position, index.locate(&next));
         let exists = model.get(&name).is_some_and(|v| !v.last().unwrap().1);
         let at = Revision::new(main, 0);
         let delete = exists && rng.below(3) > 0;
         let length = rng.below(1_000) as u32;
         let version = if delete { Version::tombstone(at, 0) } else { put(main, 1, 1) };
         let version = Version { length, ..version };
-        index.push(&name, version);
+        index.push_at(&position, &name, version);
         model.entry(name).or_default().push((main, delete, length));
         if rng.below(steps as u64 / 20) == 0 {
             snapshots.push((index.clone(), model.clone()));
