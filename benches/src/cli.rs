@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use testkit::Distance;
 
-use crate::compare::{CAIRN, ETCD, Source, System};
+use crate::compare::{CAIRN, ETCD, Source, System, T4};
 use crate::conditions::Conditions;
 use crate::count;
 use crate::failover;
@@ -106,6 +106,7 @@ fn command() -> Command {
             "etcd's binary [default: etcd in the directory that CAIRN_ETCD_BIN_DIR names, else in PATH]",
         ))
         .arg(binary("cairn").help("Cairn's binary [default: the one of `cargo build --release`]"))
+        .arg(binary("t4").help("t4's binary; it then takes part in the rows of one member that need none of etcd's flags"))
         .about("etcd and Cairn alternately in one run: medians, ratios and targets")
         .arg(flag("check", "exit with 1 when a target is missed or a row fails"));
     let run = measuring(Command::new("run"))
@@ -514,7 +515,10 @@ fn count(name: &'static str, help: &'static str) -> Arg {
 fn task(matches: &ArgMatches) -> Result<Task> {
     match matches.subcommand() {
         Some(("compare", matches)) => {
-            let systems = vec![started(ETCD, matches, "etcd")?, started(CAIRN, matches, "cairn")?];
+            let mut systems = vec![started(ETCD, matches, "etcd")?, started(CAIRN, matches, "cairn")?];
+            if matches.contains_id("t4") {
+                systems.insert(1, started(T4, matches, "t4")?);
+            }
             Ok(Task::Measure(measure(matches, systems, matches.get_flag("check"))?))
         }
         Some(("run", matches)) => {
@@ -628,11 +632,14 @@ fn started(name: &'static str, matches: &ArgMatches, argument: &str) -> Result<S
     let given = optional::<PathBuf>(matches, argument);
     let own = std::env::current_exe()?;
     let binary = given.unwrap_or_else(|| if name == ETCD { find_etcd() } else { find_cairn(&own) });
-    let version = Some(version(&binary).with_context(|| missing(name, &binary))?);
+    let is_t4 = name == T4;
+    let version = version(&binary, if is_t4 { "version" } else { "--version" });
+    let version = Some(version.with_context(|| missing(name, &binary))?);
     let (scratch, members) = (optional(matches, "scratch"), members(matches));
     let gigabytes = optional(matches, "gigabytes").unwrap_or(0.0);
     let program = Program {
         binary,
+        is_t4,
         scratch,
         members,
         flags: vec![quota(gigabytes)],
@@ -654,6 +661,7 @@ fn members(matches: &ArgMatches) -> usize {
 fn missing(name: &str, binary: &Path) -> String {
     let hint = match name {
         ETCD => format!("give --etcd or set {ETCD_BIN_DIR}"),
+        T4 => "scripts/install/t4 builds it, and prints its path".to_owned(),
         _ => "build it with `cargo build --release` or give --cairn".to_owned(),
     };
     format!("{} does not run: {hint}", binary.display())

@@ -13,7 +13,7 @@ use crate::rows::{Members, OF_SEVERAL, Row, Settings, Subject};
 /// A server to measure.
 #[derive(Clone, Debug)]
 pub(crate) struct System {
-    /// The name in the table: `etcd`, `cairn` or `endpoint`.
+    /// The name in the table: `etcd`, `t4`, `cairn` or `endpoint`.
     pub(crate) name: &'static str,
     /// Its `--version`, where it has one.
     pub(crate) version: Option<String>,
@@ -35,11 +35,19 @@ pub(crate) type Stores = BTreeMap<&'static str, Server>;
 
 /// Cairn's name.
 pub(crate) const CAIRN: &str = "cairn";
-/// etcd's name. Cairn is compared with it.
+/// etcd's name.
 pub(crate) const ETCD: &str = "etcd";
+/// t4's name.
+pub(crate) const T4: &str = "t4";
+/// The servers that Cairn is compared with. Each target is relative to the better one.
+pub(crate) const RIVALS: [&str; 2] = [ETCD, T4];
 
 impl System {
     fn takes(&self, row: &Row) -> bool {
+        if self.name == T4 && (self.members() > 1 || row.starts_server || row.shares_store) {
+            // These rows need Raft, or etcd's flags and data directory.
+            return false;
+        }
         let started = matches!(self.source, Source::Start(_));
         let has_feature = self.name == CAIRN || !row.cairn_only;
         has_feature && (started || !row.starts_server) && row.members.include(self.members())
@@ -113,11 +121,11 @@ pub(crate) struct SystemResult {
 pub(crate) struct Judged {
     /// The target.
     pub(crate) target: Target,
-    /// etcd's median.
-    pub(crate) etcd: Option<f64>,
+    /// The name of the best rival, and its median.
+    pub(crate) rival: Option<(&'static str, f64)>,
     /// Cairn's median.
     pub(crate) cairn: Option<f64>,
-    /// Cairn's over etcd's.
+    /// Cairn's median divided by the rival's.
     pub(crate) ratio: Option<f64>,
     /// The verdict.
     pub(crate) verdict: Verdict,
@@ -133,7 +141,7 @@ impl Outcome {
     pub(crate) fn judge(&self) -> Vec<Judged> {
         let Some(cairn) = self.of(CAIRN) else { return Vec::new() };
         let whole = |result: &SystemResult| result.failure.is_none();
-        let etcd = self.of(ETCD).filter(|result| whole(result));
+        let rivals: Vec<&SystemResult> = RIVALS.iter().filter_map(|name| self.of(name)).collect();
         let is_compared =
             !self.row.shares_store && !self.row.cairn_only && !self.row.name.starts_with("update-");
         let is_for_memory = self.row.targets.iter().any(|target| target.metric == Metric::PeakRss);
@@ -143,22 +151,26 @@ impl Outcome {
             .iter()
             .map(|target| {
                 let ours = cairn.median.get(target.metric).filter(|_| whole(cairn));
-                let theirs = etcd.and_then(|etcd| etcd.median.get(target.metric));
+                let medians = rivals.iter().filter_map(|rival| Some((rival.system, rival.median.get(target.metric)?)));
+                let best = medians.reduce(|one, other| if (other.1 > one.1) == target.wants_more() { other } else { one });
+                // A rival that has failed might have been the better one.
+                let rival = best.filter(|_| rivals.iter().all(|rival| whole(rival)));
+                let theirs = rival.map(|(_, median)| median);
                 let mut verdict = target.judge(ours, theirs);
                 if self.reduced && self.row.sized && verdict != Verdict::Unknown {
                     verdict = Verdict::Reduced;
                 }
                 let ratio =
-                    ours.zip(theirs).filter(|(_, etcd)| *etcd > 0.0).map(|(cairn, etcd)| cairn / etcd);
-                Judged { target: *target, etcd: theirs, cairn: ours, ratio, verdict }
+                    ours.zip(theirs).filter(|(_, theirs)| *theirs > 0.0).map(|(ours, theirs)| ours / theirs);
+                Judged { target: *target, rival, cairn: ours, ratio, verdict }
             })
             .collect()
     }
 
-    /// The lowest and the highest ratio to etcd in a round, which show the spread.
-    pub(crate) fn round_ratios(&self, metric: Metric) -> Option<(f64, f64)> {
-        let pairs = self.of(CAIRN)?.rounds.iter().zip(&self.of(ETCD)?.rounds);
-        let ratios = pairs.filter_map(|(cairn, etcd)| Some(cairn.get(metric)? / etcd.get(metric)?));
+    /// The lowest and the highest ratio to a rival in a round, which show the spread.
+    pub(crate) fn round_ratios(&self, rival: &str, metric: Metric) -> Option<(f64, f64)> {
+        let pairs = self.of(CAIRN)?.rounds.iter().zip(&self.of(rival)?.rounds);
+        let ratios = pairs.filter_map(|(ours, theirs)| Some(ours.get(metric)? / theirs.get(metric)?));
         let ratios: Vec<f64> = ratios.filter(|ratio| ratio.is_finite()).collect();
         let (low, high) =
             (ratios.iter().copied().reduce(f64::min)?, ratios.iter().copied().reduce(f64::max)?);
@@ -225,8 +237,8 @@ mod tests {
         };
         let results = vec![result(ETCD, &[2.0, 4.0, 1.0]), result(CAIRN, &[1.0, 1.0, 2.0])];
         let outcome = Outcome { row: &ROWS[0], results, reduced: false, gigabytes: None, several: false };
-        assert_eq!(outcome.round_ratios(Metric::Cpu), Some((0.25, 2.0)));
-        assert_eq!(outcome.round_ratios(Metric::P99), None);
+        assert_eq!(outcome.round_ratios(ETCD, Metric::Cpu), Some((0.25, 2.0)));
+        assert_eq!(outcome.round_ratios(ETCD, Metric::P99), None);
     }
 
     #[test]

@@ -264,9 +264,9 @@ pub(crate) struct Target {
 /// A bound on Cairn's figure.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Bound {
-    /// At least this many times etcd's.
+    /// At least this many times the best rival's.
     TimesAtLeast(f64),
-    /// At most this many times etcd's.
+    /// At most this many times the best rival's.
     TimesAtMost(f64),
     /// At most this, whatever etcd does.
     AtMost(f64),
@@ -278,17 +278,22 @@ impl Target {
     /// Formats the bound.
     pub(crate) fn show(&self) -> String {
         match self.bound {
-            Bound::TimesAtLeast(times) => format!(">= {times:.1} x etcd"),
-            Bound::TimesAtMost(times) => format!("<= {times:.1} x etcd"),
+            Bound::TimesAtLeast(times) => format!(">= {times:.1} x"),
+            Bound::TimesAtMost(times) => format!("<= {times:.1} x"),
             Bound::AtMost(value) => format!("<= {}", self.metric.show(value)),
             Bound::AtLeast(value) => format!(">= {}", self.metric.show(value)),
         }
     }
 
-    /// Compares Cairn's value with etcd's.
-    pub(crate) fn judge(&self, cairn: Option<f64>, etcd: Option<f64>) -> Verdict {
-        let times = |bound: fn(f64, f64) -> bool, wanted| match (cairn, etcd) {
-            (Some(cairn), Some(etcd)) if etcd > 0.0 => verdict(bound(cairn / etcd, wanted)),
+    /// Whether a higher value is better.
+    pub(crate) fn wants_more(&self) -> bool {
+        matches!(self.bound, Bound::TimesAtLeast(_) | Bound::AtLeast(_))
+    }
+
+    /// Compares Cairn's value with the best rival's.
+    pub(crate) fn judge(&self, cairn: Option<f64>, rival: Option<f64>) -> Verdict {
+        let times = |bound: fn(f64, f64) -> bool, wanted| match (cairn, rival) {
+            (Some(cairn), Some(rival)) if rival > 0.0 => verdict(bound(cairn / rival, wanted)),
             _ => Verdict::Unknown,
         };
         match self.bound {

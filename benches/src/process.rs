@@ -32,6 +32,8 @@ pub(crate) const PEER_TLS: &str = "--peer-auto-tls";
 pub(crate) struct Program {
     /// The executable.
     pub(crate) binary: PathBuf,
+    /// Whether the executable is t4, which has flags of its own and ignores `flags`.
+    pub(crate) is_t4: bool,
     /// The directory for data directories; by default the system's temporary directory.
     pub(crate) scratch: Option<PathBuf>,
     /// The number of members.
@@ -82,7 +84,17 @@ impl Member {
     /// Starts its process. If the driver is interrupted, it removes the directory `removed`.
     pub(crate) fn spawn(&mut self, program: &Program, removed: Option<&Path>) -> Result<()> {
         self.kill();
-        let mut launch = program.conditions.apply(self.settings.launch(&program.binary, &program.flags));
+        let mut launch = self.settings.launch(&program.binary, &program.flags);
+        if program.is_t4 {
+            // Without a bucket and without peers, t4 syncs its WAL before each response, and runs no consensus.
+            launch.arguments = vec![
+                "run".to_owned(),
+                format!("--data-dir={}", self.settings.directory.display()),
+                format!("--listen={}", self.address()),
+                format!("--metrics-addr={}", self.settings.peer.address()),
+            ];
+        }
+        let mut launch = program.conditions.apply(launch);
         launch
             .arguments
             .extend(self.http.iter().map(|port| format!("--listen-client-http-urls={}", port.url())));
@@ -467,9 +479,9 @@ async fn ask(address: SocketAddr, first: First, patience: Duration) -> Result<u6
     tokio::time::timeout(patience, asking).await?
 }
 
-/// The first line of `--version`, and the line with Cairn's own version.
-pub(crate) fn version(binary: &Path) -> Option<String> {
-    let output = Command::new(binary).arg("--version").output().ok()?;
+/// The first line that a binary prints for `argument`, such as `--version`, and the line with Cairn's own version.
+pub(crate) fn version(binary: &Path, argument: &str) -> Option<String> {
+    let output = Command::new(binary).arg(argument).output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let own = text.lines().skip(1).find(|line| line.to_lowercase().starts_with("cairn"));
     Some(text.lines().take(1).chain(own).collect::<Vec<_>>().join(", "))
@@ -483,6 +495,7 @@ mod tests {
     fn program(binary: &str) -> Program {
         Program {
             binary: binary.into(),
+            is_t4: false,
             scratch: None,
             members: 1,
             flags: Vec::new(),

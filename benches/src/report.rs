@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::compare::{CAIRN, ETCD, Outcome, System};
+use crate::compare::{CAIRN, Outcome, RIVALS, System};
 use crate::conditions::Conditions;
 use crate::metric::{COLUMNS, Metric, Sample, Verdict};
 use crate::rows::Settings;
@@ -64,8 +64,9 @@ pub(crate) fn row(outcome: &Outcome) -> String {
         let cells = COLUMNS.map(|metric| cell(&result.median, metric));
         table.push(line(result.system, cells));
     }
-    if let (Some(cairn), Some(etcd)) = (outcome.of(CAIRN), outcome.of(ETCD)) {
-        table.push(line("cairn/etcd", COLUMNS.map(|metric| ratio(&cairn.median, &etcd.median, metric))));
+    for (cairn, rival) in RIVALS.iter().filter_map(|name| outcome.of(CAIRN).zip(outcome.of(name))) {
+        let cells = COLUMNS.map(|metric| ratio(&cairn.median, &rival.median, metric));
+        table.push(line(&format!("cairn/{}", rival.system), cells));
     }
     let size = match outcome.gigabytes {
         Some(gigabytes) => format!(" (with {gigabytes} GB)"),
@@ -111,19 +112,21 @@ fn ratio(above: &Sample, below: &Sample, metric: Metric) -> String {
 
 /// All targets with their figures and verdicts; empty when nothing was judged.
 pub(crate) fn verdicts(outcomes: &[Outcome]) -> String {
-    let titles = ["row", "figure", "etcd", "cairn", "ratio", "by round", "target", ""];
+    let titles = ["row", "figure", "rival", "", "cairn", "ratio", "by round", "target", ""];
     let mut table = vec![titles.map(str::to_owned).to_vec()];
     for outcome in outcomes {
         for judged in outcome.judge() {
             let metric = judged.target.metric;
             let show = |value: Option<f64>| value.map_or("-".to_owned(), |value| metric.show(value));
             let ratio = judged.ratio.map_or("-".to_owned(), |ratio| format!("{ratio:.2} x"));
-            let rounds = outcome.round_ratios(metric);
+            let (rival, theirs) = judged.rival.unzip();
+            let rounds = rival.and_then(|rival| outcome.round_ratios(rival, metric));
             let spread = rounds.map_or("-".to_owned(), |(low, high)| format!("{low:.2} - {high:.2}"));
             table.push(vec![
                 outcome.row.name.to_owned(),
                 metric.heading().to_owned(),
-                show(judged.etcd),
+                rival.unwrap_or("-").to_owned(),
+                show(theirs),
                 show(judged.cairn),
                 ratio,
                 spread,
@@ -204,7 +207,7 @@ fn row_json(outcome: &Outcome) -> Value {
             json!({
                 "figure": judged.target.metric.name(),
                 "target": judged.target.show(),
-                "etcd": judged.etcd,
+                "rival": judged.rival.map(|(name, median)| json!({ "name": name, "median": median })),
                 "cairn": judged.cairn,
                 "ratio": judged.ratio,
                 "verdict": judged.verdict.mark(),
@@ -223,7 +226,7 @@ fn sample_json(sample: &Sample) -> Value {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::compare::SystemResult;
+    use crate::compare::{ETCD, SystemResult, T4};
     use crate::rows::ROWS;
 
     fn outcome(row: &str, figures: &[(&'static str, f64, f64)], reduced: bool) -> Outcome {
@@ -252,12 +255,13 @@ put-1000: put, 1,000 clients on 50 connections
     }
 
     #[test]
-    fn verdicts_name_what_falls_short() {
-        let outcomes = [outcome("put-1000", &[(ETCD, 20_000.0, 0.05), (CAIRN, 30_000.0, 0.025)], false)];
+    fn each_target_is_judged_against_the_better_rival() {
+        let figures = [(ETCD, 10_000.0, 0.05), (T4, 20_000.0, 0.08), (CAIRN, 30_000.0, 0.025)];
+        let outcomes = [outcome("put-1000", &figures, false)];
         let wanted = "\
-row          figure     etcd    cairn   ratio     by round         target
-put-1000  ops/CPU s   20,000   30,000  1.50 x  1.50 - 1.50  >= 2.0 x etcd  FALLS SHORT
-put-1000        p99  50.0 ms  25.0 ms  0.50 x  0.50 - 0.50  <= 1.0 x etcd         pass
+row          figure  rival             cairn   ratio     by round    target
+put-1000  ops/CPU s     t4   20,000   30,000  1.50 x  1.50 - 1.50  >= 2.0 x  FALLS SHORT
+put-1000        p99   etcd  50.0 ms  25.0 ms  0.50 x  0.50 - 0.50  <= 1.0 x         pass
 ";
         assert_eq!(verdicts(&outcomes), wanted);
         assert_eq!(score(&outcomes), (1, 2));

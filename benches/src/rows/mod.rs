@@ -295,7 +295,7 @@ pub(crate) static ROWS: [Row; 97] = [
     Row {
         name: "watch-pods",
         title: "events of 20,000 bytes to 3 watchers of all keys, 64 puts in flight",
-        targets: &[per_cpu(3.0), P99],
+        targets: &[per_cpu(2.0), P99],
         run: watch::pods,
         ..PLAIN
     },
@@ -396,7 +396,7 @@ pub(crate) static ROWS: [Row; 97] = [
     Row {
         name: "txn-10k",
         title: "compare-and-put of 10 kB, 200 clients",
-        targets: &[per_cpu(2.5), P99],
+        targets: &[per_cpu(2.6), P99],
         run: |subject, settings| kv::compare_and_put(subject, settings, objects::CLIENTS, updates::POD),
         ..OBJECTS
     },
@@ -410,21 +410,21 @@ pub(crate) static ROWS: [Row; 97] = [
     Row {
         name: "pages-50mb",
         title: "pages of 500 values of 10 kB from 50 MB, 10 clients",
-        targets: &[per_cpu(1.5), P99],
+        targets: &[per_cpu(2.0), P99],
         run: |subject, settings| objects::pages(subject, settings, objects::FEW),
         ..OBJECTS
     },
     Row {
         name: "pages-300mb",
         title: "pages of 500 values of 10 kB from 300 MB, 10 clients",
-        targets: &[per_cpu(1.5), P99],
+        targets: &[per_cpu(2.0), P99],
         run: |subject, settings| objects::pages(subject, settings, objects::MANY),
         ..OBJECTS
     },
     Row {
         name: "pages-updated",
         title: "pages of 500 values of 10 kB from 300 MB that were written in random order",
-        targets: &[per_cpu(1.5), P99],
+        targets: &[per_cpu(2.0), P99],
         run: objects::updated_pages,
         ..OBJECTS
     },
