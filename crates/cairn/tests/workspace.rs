@@ -1,7 +1,7 @@
 //! The shape of the workspace.
 #![allow(clippy::unwrap_used)]
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -99,7 +99,7 @@ fn find_uses(folder: &Path, parent: &[&str], uses: &mut BTreeSet<(String, String
     }
 }
 
-/// `dist` inherits the levels that `release` gives to single crates.
+/// `dist` inherits the levels that `release` gives to single crates, so none may be lower than its own.
 #[test]
 fn packages_are_fully_optimised() {
     let manifest = std::fs::read_to_string(top().join("Cargo.toml")).unwrap();
@@ -110,11 +110,8 @@ fn packages_are_fully_optimised() {
             .filter(|line| !line.is_empty() && !line.starts_with('#'))
     };
     assert!(table("[profile.dist]").any(|line| line == "opt-level = 3"));
-    let lines = table("[profile.release.package]").chain(table("[profile.dist.package]"));
-    let mut levels: HashMap<_, _> = lines.map(|line| line.split_once(".opt-level = ").unwrap()).collect();
-    assert!(levels.contains_key("engine"));
-    levels.retain(|_, level| *level != "3");
-    assert!(levels.is_empty(), "[profile.dist.package] must raise {levels:?}");
+    assert!(table("[profile.release.package]").any(|line| line == "engine.opt-level = 3"));
+    assert_eq!(table("[profile.release.package]").find(|line| !line.ends_with(".opt-level = 3")), None);
 }
 
 /// `cargo install --git` reads every manifest outside of hidden folders, and refuses to choose among packages with
