@@ -7,6 +7,7 @@
 use crate::medium::Medium;
 use crate::page::{Link, PAGE, Page};
 use crate::values::{BLOCK, BLOCK_PAGE, Span, VALUES};
+use bytes::BufMut;
 use parking_lot::RwLock;
 use redb::TableHandle as _;
 use std::collections::BTreeMap;
@@ -102,7 +103,7 @@ pub(crate) struct DirectReader {
 
 impl DirectReader {
     /// Appends the unverified bytes of a span to `into`.
-    pub(crate) fn read(&mut self, blocks: &Blocks, span: Span, into: &mut Vec<u8>) -> Option<()> {
+    pub(crate) fn read(&mut self, blocks: &Blocks, span: Span, into: &mut impl BufMut) -> Option<()> {
         let follows = span.begin.wrapping_sub(self.streak.end) < PAGE as u64;
         let start = if follows { self.streak.start } else { span.begin };
         self.streak = start..span.begin + u64::from(span.length);
@@ -118,7 +119,7 @@ impl DirectReader {
                 self.buffer.resize(length.max(self.buffer.len()), 0);
                 blocks.medium.read_unverified(offset + from - page, &mut self.buffer[..length]).ok()?;
             }
-            into.extend_from_slice(&self.buffer[(from - self.buffered.start) as usize..][..bytes.len()]);
+            into.put_slice(&self.buffer[(from - self.buffered.start) as usize..][..bytes.len()]);
         }
         Some(())
     }

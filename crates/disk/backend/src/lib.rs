@@ -139,7 +139,7 @@ pub use removal::Repacking;
 pub use scrub::{ScrubCursor, check_file};
 pub use tables::{Consistent, Row, RowKey, Seal, Table, TableOp, row_key};
 pub use tombstones::Tombstones;
-pub use view::View;
+pub use view::{FoundRecord, View};
 
 use bytes::Bytes;
 use std::path::PathBuf;

@@ -18,6 +18,7 @@
 //! Invariant: every block but the last is full.
 
 use crate::error::{Error, failed};
+use bytes::BufMut;
 use redb::{AccessGuard, ReadTransaction, ReadableTable, Table, TableDefinition, WriteTransaction};
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
@@ -206,13 +207,13 @@ impl<'t, T: ReadableTable<u64, &'static [u8]>> Reader<'t, T> {
     }
 
     /// Appends the bytes of a span to `into`.
-    pub(crate) fn read(&mut self, span: Span, into: &mut Vec<u8>) -> Result<(), Error> {
+    pub(crate) fn read(&mut self, span: Span, into: &mut impl BufMut) -> Result<(), Error> {
         for (block, bytes) in span.pieces() {
             if self.last.as_ref().is_none_or(|(number, _)| *number != block) {
                 self.last = self.values.get(block).map_err(failed)?.map(|stored| (block, stored));
             }
             match self.last.as_ref().and_then(|(_, stored)| stored.value().get(bytes)) {
-                Some(bytes) => into.extend_from_slice(bytes),
+                Some(bytes) => into.put_slice(bytes),
                 None => return Err(Error::Corrupt(format!("value block {block} is missing or truncated"))),
             }
         }

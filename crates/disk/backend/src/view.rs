@@ -100,40 +100,62 @@ impl RowReader<'_> {
         key: &RowKey,
         stored: &'a [u8],
     ) -> Result<(bool, &'a [u8]), Error> {
-        let row = decode_row(key, stored)?;
+        self.assemble(key, decode_row(key, stored)?)
+    }
+
+    /// The tombstone flag and the record of a decoded row. A record whose value is stored apart is assembled in `room`.
+    fn assemble<'a>(&'a mut self, key: &RowKey, row: Stored<'a>) -> Result<(bool, &'a [u8]), Error> {
+        if let Stored::Whole { tombstone, record } = row {
+            return Ok((tombstone, record));
+        }
+        let mut room = std::mem::take(&mut self.room);
+        room.reserve_exact(row.record_len().saturating_sub(room.len()));
+        room.resize(row.record_len(), 0);
+        self.copy_record(key, row, &mut room)?;
+        self.room = room;
+        Ok((false, &self.room))
+    }
+
+    /// Fills `into`, which has the length of the row's record, with that record.
+    fn copy_record(&mut self, key: &RowKey, row: Stored<'_>, into: &mut [u8]) -> Result<(), Error> {
         let (rest, field, checksum, at) = match row {
-            Stored::Whole { tombstone, record } => return Ok((tombstone, record)),
+            Stored::Whole { record, .. } => {
+                into.copy_from_slice(record);
+                return Ok(());
+            }
             Stored::Apart { rest, field, checksum, at } => (rest, field, checksum, at),
         };
-        planted::work::count(row.record_len() / 100);
-        self.room.clear();
-        self.room.reserve_exact(row.record_len());
-        self.room.extend_from_slice(&rest[..at]);
+        planted::work::count(into.len() / 100);
+        let value_end = at + field.length as usize;
+        into[..at].copy_from_slice(&rest[..at]);
+        into[value_end..].copy_from_slice(&rest[at..]);
+        let value = &mut into[at..value_end];
         // The direct read is tried first. If its value is wrong, the read through redb reports the damage.
         for is_direct in [true, false] {
-            self.room.truncate(at);
-            if self.append_value(field, is_direct)? && crc32c::crc32c(&self.room[at..]) == checksum {
-                self.room.extend_from_slice(&rest[at..]);
-                return Ok((false, &self.room));
+            if self.copy_value(field, is_direct, value)? && crc32c::crc32c(value) == checksum {
+                return Ok(());
             }
         }
         Err(row_damaged(key))
     }
 
-    /// Appends a value to `room`. False if it is incomplete.
-    fn append_value(&mut self, field: Field, is_direct: bool) -> Result<bool, Error> {
+    /// Fills `into` with a value, which is not verified. False if the value is incomplete.
+    fn copy_value(&mut self, field: Field, is_direct: bool, into: &mut [u8]) -> Result<bool, Error> {
         let Durable { decompressor, transaction, blocks, .. } = self.durable;
-        self.frame.clear();
-        let stored = if field.dictionary.is_some() { &mut self.frame } else { &mut self.room };
+        let mut stored = match field.dictionary {
+            Some(_) => {
+                self.frame.resize(field.span.length as usize, 0);
+                &mut self.frame[..]
+            }
+            None => &mut *into,
+        };
         if !is_direct {
-            self.values.read(field.span, stored)?;
-        } else if self.direct.read(blocks, field.span, stored).is_none() {
+            self.values.read(field.span, &mut stored)?;
+        } else if self.direct.read(blocks, field.span, &mut stored).is_none() {
             return Ok(false);
         }
         let Some(dictionary) = field.dictionary else { return Ok(true) };
-        let at = self.room.len();
-        self.room.resize(at + field.length as usize, 0);
-        decompressor.decompress(transaction, dictionary, &self.frame, &mut self.room[at..])
+        decompressor.decompress(transaction, dictionary, &self.frame, into)
     }
 
     /// Appends a value as it is stored.
@@ -147,6 +169,36 @@ impl RowReader<'_> {
         // Only a record that was assembled in `room` can be as long as its row.
         let copy = (record.len() < stored.len()).then(|| Bytes::copy_from_slice(record));
         Ok(Row { tombstone, record: copy.unwrap_or_else(|| std::mem::take(&mut self.room).into()) })
+    }
+}
+
+/// A record that [`View::read_each`] has found. If its value is stored apart, that value is not read yet.
+pub struct FoundRecord<'a, 't> {
+    reader: &'a mut RowReader<'t>,
+    key: &'a RowKey,
+    row: Stored<'a>,
+}
+
+impl<'a> FoundRecord<'a, '_> {
+    /// The length of the record in bytes.
+    pub fn length(&self) -> usize {
+        self.row.record_len()
+    }
+
+    /// Reads the record.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn read(self) -> Result<&'a [u8], Error> {
+        Ok(self.reader.assemble(self.key, self.row)?.1)
+    }
+
+    /// Reads the record into a buffer of exactly its length, which saves a copy of a long value.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn read_into(self, into: &mut [u8]) -> Result<(), Error> {
+        self.reader.copy_record(self.key, self.row, into)
     }
 }
 
@@ -369,26 +421,39 @@ impl View {
         &self,
         keys: &[RowKey],
         mut others: usize,
-        mut visit: impl FnMut(usize, &[u8]),
+        mut visit: impl FnMut(usize, FoundRecord<'_, '_>) -> Result<(), Error>,
     ) -> Result<usize, Error> {
-        let (mut reader, mut at) = (self.snapshot.durable.reader(), 0);
+        let mut reader = self.snapshot.durable.reader();
+        let mut visit = |at: usize, found: RowLocation<'_>| {
+            let key = &keys[at];
+            let row = match found {
+                RowLocation::Buffered(row) => Stored::Whole { tombstone: row.tombstone, record: &row.record },
+                RowLocation::Stored(stored) => decode_row(key, stored)?,
+            };
+            reader.direct.upcoming = Some(keys.len() - at - 1);
+            visit(at, FoundRecord { reader: &mut reader, key, row })
+        };
+        let mut at = 0;
         self.health.guard_read(|| {
             if let ([first, .., last], 1..) = (keys, others) {
                 self.snapshot.walk((Bound::Included(*first), Bound::Included(*last)), |key, found| {
-                    reader.direct.upcoming = Some(keys.len() - at - 1);
-                    let is_wanted = *key == keys[at];
-                    match found {
-                        _ if !is_wanted => others -= 1,
-                        RowLocation::Buffered(row) => visit(at, &row.record),
-                        RowLocation::Stored(stored) => visit(at, reader.record(key, stored)?.1),
+                    if *key == keys[at] {
+                        visit(at, found)?;
+                        at += 1;
+                    } else {
+                        others -= 1;
                     }
-                    at += usize::from(is_wanted);
                     Ok(if others == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
                 })?;
             }
-            while let Some(key) = keys.get(at)
-                && self.snapshot.read(key, &mut reader, |_, record| visit(at, record))?.is_some()
-            {
+            while let Some(key) = keys.get(at) {
+                if let Some(row) = self.snapshot.buffered(key) {
+                    visit(at, RowLocation::Buffered(&row))?;
+                } else if let Some(stored) = self.snapshot.durable.rows.get(key).map_err(failed)? {
+                    visit(at, RowLocation::Stored(stored.value()))?;
+                } else {
+                    break;
+                }
                 at += 1;
             }
             Ok(at)

@@ -30,7 +30,12 @@ fn write(store: &Backend, mains: std::ops::RangeInclusive<i64>) {
 /// Checks the records, and returns the calls for each. redb needs at least 2.4.
 fn calls_per_value(disk: &MemoryDisk, view: &View, mains: &[i64], others: usize) -> f64 {
     let before = disk.calls();
-    let found = view.read_each(&keys(mains), others, |at, found| assert!(found == record_at(mains[at])));
+    let found = view.read_each(&keys(mains), others, |at, found| {
+    let mut record = vec![0; found.length()];
+    found.read_into(&mut record)?;
+    assert!(record == record_at(mains[at]));
+    Ok(())
+    });
     assert_eq!(found, Ok(mains.len()));
     (disk.calls() - before) as f64 / mains.len() as f64
 }
@@ -52,7 +57,7 @@ fn neighbouring_blocks_are_read_together_and_skipped_ones_not_at_all() {
             let calls = calls_per_value(&disk, &view, &mains, others);
             assert!(calls < most, "{calls} calls for each of {:?}…", &mains[..2]);
         }
-        assert_eq!(view.read_each(&keys(&[1, 2, ROWS + 1]), usize::MAX, |_, _| {}), Ok(2));
+        assert_eq!(view.read_each(&keys(&[1, 2, ROWS + 1]), usize::MAX, |_, _| Ok(())), Ok(2));
     }
 }
 

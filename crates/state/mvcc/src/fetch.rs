@@ -1,6 +1,6 @@
 //! Reads selected records from the backend, without an allocation for each.
 
-use backend::View;
+use backend::{FoundRecord, View};
 use bytes::Bytes;
 
 use crate::chunks::Chunks;
@@ -37,7 +37,7 @@ impl<'a> Fetch<'a> {
                 None => committed.push((revision, place)),
             }
         }
-        self.visit(committed, take)
+        self.visit(committed, |place, found| found.read().map(|bytes| take(place, bytes)))
     }
 
     pub(crate) fn fetch(&self, picked: &[Stored]) -> Result<Records, ReadError> {
@@ -59,7 +59,7 @@ impl<'a> Fetch<'a> {
         // Buffered records are copied too: otherwise a client that reads slowly would keep the allocation
         // of each one alive.
         let mut chunks = Chunks::default();
-        self.visit(stored, |place, bytes| records[place].0 = chunks.copy(bytes))?;
+        self.visit(stored, |place, found| found.read().map(|bytes| records[place].0 = chunks.copy(bytes)))?;
         Ok(records)
     }
 
@@ -67,7 +67,7 @@ impl<'a> Fetch<'a> {
     pub(crate) fn visit(
         &self,
         mut stored: Vec<(Revision, usize)>,
-        mut take: impl FnMut(usize, &[u8]),
+        mut take: impl FnMut(usize, FoundRecord<'_, '_>) -> Result<(), backend::Error>,
     ) -> Result<(), ReadError> {
         let mut max_other_rows = 0;
         if is_dense(stored.iter().map(|(revision, _)| revision.main)) {
@@ -75,7 +75,7 @@ impl<'a> Fetch<'a> {
             max_other_rows = stored.len() * ROWS_PER_LOOKUP;
         }
         let keys: Vec<_> = stored.iter().map(|(revision, _)| revision.to_row_key()).collect();
-        let found = self.view.read_each(&keys, max_other_rows, |at, bytes| take(stored[at].1, bytes))?;
+        let found = self.view.read_each(&keys, max_other_rows, |at, found| take(stored[at].1, found))?;
         stored.get(found).map_or(Ok(()), |(revision, _)| Err(missing_row(*revision)))
     }
 

@@ -164,22 +164,19 @@ impl RecordList {
         let mut begins: Vec<usize> = Vec::with_capacity(stored.len());
         let mut changed = None;
         let places = stored.iter().map(Stored::revision).zip(0..).collect();
-        rows.fetch(None)?.visit(places, |place, bytes| {
-            if bytes.len() != stored[place].length as usize {
+        rows.fetch(None)?.visit(places, |place, found| {
+            if found.length() != stored[place].length as usize {
                 changed = Some(stored[place].revision());
-            } else if let Some(&begin) = begins.get(place) {
-                out[begin..][..bytes.len()].copy_from_slice(bytes);
-            } else {
-                // Records arrive in any order. Space is reserved, as zeros, for the earlier records that have not arrived yet.
-                for overtaken in &stored[begins.len()..place] {
-                    prefix(overtaken.length as usize, out);
-                    begins.push(out.len());
-                    out.resize(out.len() + overtaken.length as usize, 0);
-                }
-                prefix(bytes.len(), out);
-                begins.push(out.len());
-                out.extend_from_slice(bytes);
+                return Ok(());
             }
+            // Records arrive in any order. So space is made, as zeros, for all records up to this one.
+            for next in stored.get(begins.len()..=place).unwrap_or_default() {
+                prefix(next.length as usize, out);
+                begins.push(out.len());
+                out.resize(out.len() + next.length as usize, 0);
+            }
+            let space = &mut out[begins[place]..][..found.length()];
+            found.read_into(space)
         })?;
         changed.map_or(Ok(()), |revision| Err(missing_row(revision)))
     }
