@@ -3,7 +3,7 @@
 use crate::error::{Error, failed};
 use crate::tables::{CONSISTENT_INDEX, RowKey, STORAGE_VERSION, Stored, TERM, Table, decode_row};
 use crate::view::{Durable, RowReader};
-use crate::{Backend, crc};
+use crate::Backend;
 use redb::ReadableTable;
 
 /// How a hash treats values that are stored apart from their rows. Both ways give the same hash.
@@ -86,7 +86,7 @@ pub(crate) fn append_stored(
                 reader.record(key, stored)?;
             }
             let hash = append_row(hash, key, false, &rest[..at]);
-            let hash = crc::concatenate(hash, checksum, field.length);
+            let hash = crc32c::concatenate(hash, checksum, field.length);
             crc32c::crc32c_append(hash, &rest[at..])
         }
     })

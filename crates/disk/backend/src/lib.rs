@@ -94,7 +94,6 @@ mod checksums;
 mod compressed_row;
 mod compressor;
 mod copy;
-mod crc;
 mod dictionaries;
 mod direct;
 mod error;

@@ -1,7 +1,7 @@
 //! Concatenates CRC-32C checksums without their bytes.
 //!
 //! A checksum is a polynomial over GF(2), with x⁰ in its highest bit. Appending `n` bytes multiplies it by x⁸ⁿ
-//! and adds their checksum. `crc32c::crc32c_combine` computes that power in each call; here it comes from a table.
+//! and adds their checksum. The libraries compute that power in each call; here it comes from a table.
 
 use std::sync::LazyLock;
 
@@ -21,7 +21,7 @@ static POWERS: LazyLock<[[u32; 256]; 4]> = LazyLock::new(|| {
 });
 
 /// The checksum of two parts, of which the second has `length` bytes.
-pub(crate) fn concatenate(first: u32, second: u32, length: u32) -> u32 {
+pub fn concatenate(first: u32, second: u32, length: u32) -> u32 {
     let digits = length.to_le_bytes().into_iter().zip(&*POWERS).filter(|(digit, _)| *digit != 0);
     digits.fold(first, |product, (digit, powers)| multiply(product, powers[usize::from(digit)])) ^ second
 }
@@ -30,7 +30,7 @@ fn multiply(one: u32, other: u32) -> u32 {
     let terms = (0..32).map(|bit| u64::from(one) * u64::from(other & 1 << bit));
     let product = terms.fold(0, |sum, term| sum ^ term) << 1;
     // The low half has x³² and above. Its remainder is its checksum without the two inversions.
-    (product >> 32) as u32 ^ !crc32c::crc32c_append(!0, &(product as u32).to_le_bytes())
+    (product >> 32) as u32 ^ !crate::crc32c_append(!0, &(product as u32).to_le_bytes())
 }
 
 #[cfg(test)]
@@ -43,7 +43,7 @@ mod tests {
         for bit in 0..32 {
             let [first, second, length] = [(); 3].map(|()| random.next_u64() as u32);
             for length in [1 << bit, u32::MAX >> bit, (length >> bit).max(1)] {
-                let expected = crc32c::crc32c_combine(first, second, length as usize);
+                let expected = reference::crc32c_combine(first, second, length as usize);
                 assert_eq!(concatenate(first, second, length), expected, "{length} bytes");
             }
         }
