@@ -573,7 +573,7 @@ fn task(matches: &ArgMatches) -> Result<Task> {
         Some(("endure", matches)) => {
             let mut suite = std::process::Command::new(concat!(
                 env!("CARGO_MANIFEST_DIR"),
-                "/../scripts/test/production"
+                "/../tests/kubernetes/production/production.sh"
             ));
             suite.env("CAIRN_BIN", find_cairn(&std::env::current_exe()?));
             suite.args(matches.get_raw("options").into_iter().flatten());

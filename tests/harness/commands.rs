@@ -1,4 +1,4 @@
-//! Scripts of command lines, in the format of `tests/conformance/commands.txt`.
+//! Scripts of command lines, in the format of `tests/etcd/conformance/commands.txt`.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::iter::Peekable;

@@ -56,7 +56,7 @@ pub fn start(input: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    /// The corpus of the fuzz target in tests/fuzz.
+    /// The corpus of the fuzz target in tests/simulation/fuzz.
     #[test]
     fn fuzz_corpus_inputs_load_or_fail_with_a_message() {
         testkit::corpus("start", super::start);

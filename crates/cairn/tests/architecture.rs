@@ -124,7 +124,7 @@ fn each_promise_has_its_function_its_planted_bug_and_its_assertions() {
     let searches = [
         "crates/testing/sim/src/cluster/seeds.rs",
         "crates/testing/sim/src/core/mod.rs",
-        "tests/suites/linearizability.py",
+        "tests/processes/histories/linearizability.py",
     ];
     let searches = searches.map(|file| fs::read_to_string(top().join(file)).unwrap()).concat();
     let of_core = page.rows("Promises of writes and reads");

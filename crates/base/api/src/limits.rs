@@ -19,7 +19,7 @@
 //!
 //! # Bounds on untrusted input
 //!
-//! Outside input is bounded before it is trusted. On the client port and the peer port, a request is either served or canceled, memory stays within these bounds, and all other clients are served meanwhile (`tests/robustness`).
+//! Outside input is bounded before it is trusted. On the client port and the peer port, a request is either served or canceled, memory stays within these bounds, and all other clients are served meanwhile (`tests/processes/robustness`).
 //!
 //! | what | bound | kept by |
 //! |---|---|---|

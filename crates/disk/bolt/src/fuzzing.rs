@@ -89,7 +89,7 @@ fn all(bytes: &[u8]) -> Option<Vec<(Vec<u8>, Pairs)>> {
 
 #[cfg(test)]
 mod tests {
-    /// Replays the fuzzer's corpus, see tests/fuzz.
+    /// Replays the fuzzer's corpus, see tests/simulation/fuzz.
     #[test]
     fn files_of_the_corpus_are_read_or_refused() {
         testkit::corpus("bolt", super::database);

@@ -211,7 +211,7 @@ impl<'a> Script<'a> {
 
 #[cfg(test)]
 mod tests {
-    /// Replays the fuzzer's corpus, see tests/fuzz.
+    /// Replays the fuzzer's corpus, see tests/simulation/fuzz.
     #[test]
     fn logs_of_the_corpus_are_read_or_refused() {
         testkit::corpus("wal", super::log);

@@ -93,7 +93,7 @@ fn head(pieces: impl IntoIterator<Item = Bytes>) -> Result<Message, String> {
 
 #[cfg(test)]
 mod tests {
-    /// Replays the fuzzer's corpus, see tests/fuzz.
+    /// Replays the fuzzer's corpus, see tests/simulation/fuzz.
     #[test]
     fn messages_of_the_corpus_are_read_or_refused() {
         testkit::corpus("peer", super::decode_input);

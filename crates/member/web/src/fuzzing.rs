@@ -65,7 +65,7 @@ impl Body for Pieces {
 
 #[cfg(test)]
 mod tests {
-    /// The corpus of tests/fuzz.
+    /// The corpus of tests/simulation/fuzz.
     #[test]
     fn json_of_the_corpus_is_read_or_refused() {
         testkit::corpus("json", super::json);

@@ -1,6 +1,6 @@
 //! The JSON gateway of a member behind a real port, over HTTP/1.1.
 //!
-//! `tests/conformance` compares its answers with etcd's.
+//! `tests/etcd/conformance` compares its answers with etcd's.
 
 use std::net::SocketAddr;
 

@@ -222,7 +222,7 @@ fn transfer(machine: &Machine) {
 
 #[cfg(test)]
 mod tests {
-    /// Replays the fuzzer's corpus, see tests/fuzz.
+    /// Replays the fuzzer's corpus, see tests/simulation/fuzz.
     #[test]
     fn commands_and_states_of_the_corpus_have_an_outcome() {
         testkit::corpus("commands", super::commands);

@@ -45,7 +45,7 @@ pub fn token(input: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    /// Replays the fuzzer's corpus, see tests/fuzz.
+    /// Replays the fuzzer's corpus, see tests/simulation/fuzz.
     #[test]
     fn no_token_of_the_corpus_is_accepted() {
         testkit::corpus("token", super::token);

@@ -1,0 +1,1 @@
+"""Suites that compare Cairn with a real etcd."""

@@ -1,0 +1,1 @@
+"""etcd's own black-box suites."""

@@ -1,0 +1,1 @@
+"""Suites that need kube-apiserver, kubelets or Helm."""

@@ -1,0 +1,1 @@
+"""Cairn as the storage of real API servers."""

@@ -1,0 +1,1 @@
+"""Suites that use the client libraries of other projects."""

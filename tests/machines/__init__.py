@@ -1,0 +1,1 @@
+"""Suites that need containers, virtual machines or another platform."""

@@ -1,0 +1,1 @@
+"""Suites that need only processes of Cairn."""

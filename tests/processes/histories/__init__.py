@@ -1,0 +1,1 @@
+"""The fault test on real processes, and a second checker for its histories."""

@@ -1,0 +1,1 @@
+"""Checks of the manual, the site and the workflows."""

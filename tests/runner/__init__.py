@@ -1,0 +1,1 @@
+"""The table of all suites, and the command that runs them."""

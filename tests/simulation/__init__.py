@@ -1,0 +1,1 @@
+"""Simulators, the model checker and the fuzzers."""

@@ -1,0 +1,1 @@
+"""The model of Raft for Spin."""

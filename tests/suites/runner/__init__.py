@@ -1,1 +1,0 @@
-"""The table of all suites, and the commands that run them."""
