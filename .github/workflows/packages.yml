@@ -19,14 +19,21 @@ jobs:
       - uses: actions/checkout@v6
       - id: plan
         run: scripts/release plan "$GITHUB_REF_NAME" >> "$GITHUB_OUTPUT"
-      # The gate reads the results of the rotation.
-      - uses: actions/cache/restore@v5
+
+  gate:
+    needs: plan
+    runs-on: ubuntu-24.04
+    steps:
+      # The last release is built from the history.
+      - uses: actions/checkout@v6
         with:
-          path: target/soak/*.json
-          key: results-${{ github.run_id }}
-          restore-keys: results-
-          fail-on-cache-miss: true
-      - run: scripts/soak --release --list
+          fetch-depth: 0
+      # The builds and the suite `production` need the space.
+      - run: sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet /usr/share/swift
+      - run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
+      - uses: ./.github/actions/check
+        with:
+          command: .ci/run --release
 
   packages:
     needs: plan
@@ -83,7 +90,7 @@ jobs:
           docker exec cairn cairn ctl --dial-timeout 1m --command-timeout 1m put key value
 
   release:
-    needs: [ci, smoke]
+    needs: [ci, gate, smoke]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

@@ -6,7 +6,7 @@ on:
   workflow_dispatch:
     inputs:
       arguments:
-        description: Minutes, or the names of steps
+        description: The names of groups, suites or steps, or --minutes N
 
 permissions:
   contents: read
@@ -18,31 +18,31 @@ jobs:
   rotation:
     runs-on: ubuntu-24.04
     steps:
-      # Earlier releases are built from the history.
+      # The last release is built from the history.
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0
-      # The long form of `production` needs the space.
+      # The long step of `production` needs the space.
       - run: sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet /usr/share/swift
       - run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
       - uses: actions/cache/restore@v5
         with:
-          path: target/soak/*.json
+          path: target/rotation/*.json
           key: results-${{ github.run_id }}-${{ github.run_attempt }}
           restore-keys: results-
       - uses: ./.github/actions/check
         timeout-minutes: 330
         with:
-          command: scripts/soak ${{ inputs.arguments || 120 }}
+          command: scripts/test/system --rotation ${{ inputs.arguments || '--minutes 120' }}
           # Each run installs the tools of its own steps.
           tools-key: ${{ github.run_id }}
       - uses: actions/cache/save@v5
         if: always()
         with:
-          path: target/soak/*.json
+          path: target/rotation/*.json
           key: results-${{ github.run_id }}-${{ github.run_attempt }}
       - uses: actions/upload-artifact@v7
         if: always()
         with:
           name: rotation-${{ github.run_attempt }}
-          path: target/soak
+          path: target/rotation

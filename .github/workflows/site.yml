@@ -18,7 +18,7 @@ jobs:
       - uses: actions/checkout@v6
       # The installer of mdBook needs conda, which the runner's image has.
       - run: echo "$CONDA/condabin" >> "$GITHUB_PATH"
-      - run: scripts/test/site-links
+      - run: scripts/test/system exec site-links
       - uses: actions/upload-pages-artifact@v4
         with:
           path: target/site

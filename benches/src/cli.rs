@@ -189,7 +189,7 @@ fn command() -> Command {
                 .help("directory for the data [default: the temporary directory]"),
         );
     let endure = Command::new("endure")
-        .about("soak test on data that is kept between runs: scripts/test/production --data DIR")
+        .about("soak test on data that is kept between runs: scripts/test/system exec production --data DIR")
         .disable_help_flag(true)
         .arg(
             Arg::new("options")

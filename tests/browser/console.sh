@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Has a browser use the console of real members: every screen, markup in keys, members that die, users, pages of strangers.
 #
-#   scripts/test/console                     with target/debug/cairn, or what CAIRN_BIN names
-#   scripts/test/console --pictures DIR      also keeps a picture of every screen, dark and light, wide and narrow
+#   scripts/test/system exec console                     with target/debug/cairn, or what CAIRN_BIN names
+#   scripts/test/system exec console --pictures DIR      also keeps a picture of every screen, dark and light, wide and narrow
 #
 # With CAIRN_CONSOLE_FILES=crates/member/web/console the scripts and styles come from that folder, so a change needs no build.
 # Needs Node.js 20 with npm, which brings the rest, Chromium (scripts/install/chromium) and nginx (scripts/install/proxies).

@@ -1,4 +1,4 @@
-// A browser uses the console as operators do. `scripts/test/console` runs this.
+// A browser uses the console as operators do. The suite `console` runs this.
 
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';

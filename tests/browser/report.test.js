@@ -1,4 +1,4 @@
-// A browser opens the report of `cairn check linearizability`. `scripts/test/console` runs this.
+// A browser opens the report of `cairn check linearizability`. The suite `console` runs this.
 
 import assert from 'node:assert/strict';
 import { spawnSync } from 'node:child_process';

@@ -1,10 +1,10 @@
 """Checks what the Helm chart renders: that every value has an effect, that reused values of the first chart still work, and
 that no typo or upgrade loses a protection.
 
-  scripts/test/chart "$(scripts/install/helm 3)"
-  scripts/test/chart "$(scripts/install/helm 4)"
+  scripts/test/system exec chart "$(scripts/install/helm 3)"
+  scripts/test/system exec chart "$(scripts/install/helm 4)"
 
-scripts/test/chart-pods runs its pods as processes, and scripts/test/kubeadm under Kubernetes.
+The suite `chart-pods` runs its pods as processes, and the suite `kubeadm` under Kubernetes.
 """
 
 import argparse

@@ -1,7 +1,7 @@
 """Runs the command lines of the Helm chart's pods and Jobs as processes, in a network of their own, and checks that a release
 with a password never serves a client without it.
 
-  scripts/test/chart-pods "$(scripts/install/helm)" target/debug/cairn
+  scripts/test/system exec chart-pods "$(scripts/install/helm)" target/debug/cairn
 """
 
 import argparse

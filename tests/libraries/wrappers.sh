@@ -2,7 +2,7 @@
 # Runs the examples of the Python and Go wrappers of `cairn dev`. The Python example runs against the installed wheel, in a
 # new virtual environment. The Rust example is a test of the workspace.
 #
-#   scripts/test/wrappers [BINARY]    default: CAIRN_BIN, or target/debug/cairn
+#   scripts/test/system exec wrappers [BINARY]    default: CAIRN_BIN, or target/debug/cairn
 set -euo pipefail
 case "${1:-}" in -h | --help) exec sed -n '2,/^set /s/^# \{0,1\}//p' "$0" ;; esac
 cd "$(dirname "$(realpath "$0")")/../.."

@@ -1,9 +1,9 @@
 """Opens the stored data of earlier releases on arm64, and runs a cluster of amd64 and arm64.
 
-  scripts/test/arm64 target/release/cairn "$(scripts/install/arm64)"
+  scripts/test/system exec arm64 target/release/cairn "$(scripts/install/arm64)"
 
 The cluster uses TLS and compression, because ciphers, checksums and zstd have their own code for each architecture.
-`scripts/soak arm64` also runs the smoke tests, and a rolling upgrade from the last release on amd64.
+`scripts/test/system arm64` also runs the smoke tests, and a rolling upgrade from the last release on amd64.
 """
 
 import argparse

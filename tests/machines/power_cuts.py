@@ -1,7 +1,7 @@
 """Cuts the power of a guest with Debian's kernel. Each member must then start unaided, with every acknowledged write.
 
-  scripts/test/power-cuts --binary target/release/cairn
-  scripts/test/power-cuts --binary target/release/cairn --phase writes --planted
+  scripts/test/system exec power-cuts --binary target/release/cairn
+  scripts/test/system exec power-cuts --binary target/release/cairn --phase writes --planted
 
 Four members run under QEMU, on ext4 and XFS, with and without compression. Each has its own disk, which this script serves.
 A member repeats a phase, such as a defragmentation, until its disk stops at a random flush within that phase. When all disks

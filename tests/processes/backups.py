@@ -1,6 +1,6 @@
 """Writes backups to object store emulators and to a folder, injects faults, and restores from each.
 
-  scripts/test/backups --binary target/debug/cairn --stores "$(scripts/install/stores)" [NAME ...]
+  scripts/test/system exec backups --binary target/debug/cairn --stores "$(scripts/install/stores)" [NAME ...]
 
 Each test has its own member. moto, s3rver and versitygw run behind a proxy that fails, delays, truncates responses and refuses
 deletes; that takes a minute and a half. SeaweedFS and Azurite check signatures. gs:// is tested against moto, which implements

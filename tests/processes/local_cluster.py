@@ -1,11 +1,11 @@
 """Starts a cluster of real processes on this machine, tells how to use it, and stops it at Ctrl-C.
 
-  scripts/test/cluster                          three members of a release build, which is made if needed
-  scripts/test/cluster --members 5
-  scripts/test/cluster --binary /path/to/etcd   anything with etcd's flags
-  scripts/test/cluster --namespaces             each member in a network namespace of its own (Linux, root):
-                                           links can then be cut, slowed, and made to lose and reorder
-  scripts/test/cluster -- --snapshot-count 100  what follows -- goes to every member
+  scripts/test/system exec local-cluster                          three members of a release build, which is made if needed
+  scripts/test/system exec local-cluster --members 5
+  scripts/test/system exec local-cluster --binary /path/to/etcd   anything with etcd's flags
+  scripts/test/system exec local-cluster --namespaces             each member in a network namespace of its own (Linux, root):
+                                                                  links can then be cut, slowed, and made to lose and reorder
+  scripts/test/system exec local-cluster -- --snapshot-count 100  what follows -- goes to every member
 
 Data and logs are in target/cluster, or where --data-dir says; started again, the members go on from
 there. While it runs it takes commands, one a line; `help` lists them.

@@ -1,6 +1,6 @@
 """Lints the GitHub workflows, and runs their scripts with mocks of gh, buildah and helm, and made-up advisories.
 
-  scripts/test/workflows "$(scripts/install/actionlint)"
+  scripts/test/system exec workflows "$(scripts/install/actionlint)"
 
 Needs no network.
 """
@@ -74,7 +74,7 @@ def test_order() -> None:
         return {job}.union(*map(awaited, needs))
 
     expect("uses: ./.github/workflows/ci.yml" in text, "a tag runs CI")
-    expect("- run: scripts/soak --release --list\n" in jobs["plan"], "a tag runs the gate")
+    expect("command: .ci/run --release\n" in jobs["gate"], "a tag runs the gate")
     (writer,) = (job for job in jobs if ": write" in jobs[job])
     expect(awaited(writer) == set(jobs) and " if: " not in text, "the only job that can publish needs all others")
 

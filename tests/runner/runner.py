@@ -1,12 +1,13 @@
-"""What scripts/test/system and scripts/soak share: it installs, builds, and runs steps of the table side by side."""
+"""Installs the tools of steps, and runs steps side by side."""
 
-import argparse
 import concurrent.futures
+import dataclasses
 import os
 import pathlib
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import NoReturn
 
@@ -16,27 +17,17 @@ from tests.runner.step_run import Run
 from tests.runner.table import ALONE, RUST, TOOLS, Step, Tests
 
 
-def add_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--jobs", type=cores, default=2, metavar="N", help="the cores to keep busy [default: 2]")
-    parser.add_argument(
-        "--binary", default=os.environ.get("CAIRN_BIN"), metavar="PATH", help="[default: CAIRN_BIN, or a release build]"
-    )
-    installing = parser.add_mutually_exclusive_group()
-    installing.add_argument("--install", action="store_true", help="only install the tools")
-    installing.add_argument("--no-install", action="store_true", help="run no installer before the suites")
-    parser.add_argument(
-        "--build", action="store_true", help="stop when the tools are installed and the tests are built"
-    )
-
-
-def cores(text: str) -> int:
-    if int(text) < 1:
-        raise argparse.ArgumentTypeError("must be at least 1")
-    return int(text)
-
-
 def git(*words: str) -> str:
     return subprocess.check_output(["git", "--no-optional-locks", *words], cwd=ROOT, text=True).strip()
+
+
+def new_seed() -> int:
+    """A seed that no earlier run has had, since no step tries a thousand seeds in a second."""
+    return int(time.time() * 1000)
+
+
+def with_seed(step: Step, seed: int) -> Step:
+    return dataclasses.replace(step, variables={"RUN_SEED": str(seed), **step.variables})
 
 
 def install(steps: Sequence[Step], logs: pathlib.Path) -> set[str]:
@@ -49,7 +40,7 @@ def install(steps: Sequence[Step], logs: pathlib.Path) -> set[str]:
     failed = set()
     for name in missing:
         run.note(f"== {name}, after {run.wall:.0f} s")
-        status, output = run.execute(TOOLS[name].installer, ROOT, {})
+        status, output = run.execute(TOOLS[name].installer, ROOT, rust_tests.WITHOUT_CLIPPY)
         if status != 0:
             failed.add(name)
             print(f"{name} is not installed:", *output.splitlines()[-10:], sep="\n  ", flush=True)
@@ -62,7 +53,7 @@ def export(steps: Sequence[Step], binary: str | None) -> None:
         tool = TOOLS[name]
         if tool.path and tool.path.exists() and not os.environ.get(tool.variable):
             os.environ[tool.variable] = str(tool.path)
-    binary = binary or rust_tests.build_binary()
+    binary = binary or os.environ.get("CAIRN_BIN") or rust_tests.build_binary()
     if not os.access(binary, os.X_OK):
         sys.exit(f"{binary} is not an executable")
     os.environ["CAIRN_BIN"] = os.path.abspath(binary)
@@ -71,7 +62,7 @@ def export(steps: Sequence[Step], binary: str | None) -> None:
 def run_all(
     steps: Sequence[Step], built: Sequence[rust_tests.Executable], logs: pathlib.Path, jobs: int
 ) -> Iterator[Run]:
-    """Runs every step, whatever the others do. Reports and yields each when it ends."""
+    """Runs every step, whatever the others do. Yields each when it ends."""
     waiting = list(steps)
     running: dict[concurrent.futures.Future[Run], Step] = {}
     with concurrent.futures.ThreadPoolExecutor(max(len(steps), 1)) as pool:
@@ -81,7 +72,6 @@ def run_all(
                 running[pool.submit(run_step, step, built, logs)] = step
             for future in concurrent.futures.wait(running, return_when="FIRST_COMPLETED").done:
                 del running[future]
-                future.result().report()
                 yield future.result()
 
 

@@ -25,6 +25,9 @@ TARGETS: dict[str, bool] = {
     if not target.get("test", True)
 }
 
+# .ci/run lints the test build while it compiles it. The builds of tools have other features, and are not linted.
+WITHOUT_CLIPPY = {"RUSTC_WORKSPACE_WRAPPER": ""}
+
 
 @dataclasses.dataclass
 class Executable:
@@ -43,11 +46,12 @@ class Executable:
         return self.name if has_row or self.is_optimised else "crates"
 
 
-def cargo(*arguments: str) -> list[dict[str, Any]]:
+def cargo(*arguments: str, is_tool: bool = False) -> list[dict[str, Any]]:
     """Builds something. Returns Cargo's messages about the executables."""
     command = ["cargo", *arguments, "--locked", "--message-format=json-render-diagnostics"]
+    environment = os.environ | (WITHOUT_CLIPPY if is_tool else {})
     with tempfile.TemporaryFile("w+") as output:
-        if children.run(command, ROOT, os.environ, output).status != 0:
+        if children.run(command, ROOT, environment, output).status != 0:
             sys.exit(f"cargo {' '.join(arguments)} failed")
         output.seek(0)
         messages = [json.loads(line) for line in output if line.startswith("{")]
@@ -73,7 +77,7 @@ def build(steps: Sequence[Step]) -> list[Executable]:
     if of_scripts := {step.builds for step in steps if step.builds}:
         cargo("build", "--workspace", *sorted(of_scripts))
     if any("optimised" in step.tools for step in steps):
-        built += executables(cargo(*OPTIMISED.split()), is_optimised=True)
+        built += executables(cargo(*OPTIMISED.split(), is_tool=True), is_optimised=True)
     return built
 
 

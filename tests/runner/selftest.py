@@ -19,20 +19,20 @@ from tests.common.suite import ROOT, eventually, until
 from tests.runner import runner, table
 from tests.runner.runner import next_step
 from tests.runner.rust_tests import TARGETS
+from tests.runner.system import PROGRAMS
 from tests.runner.table import ALONE, LIGHT, TOOLS, Step, Tests, steps
 
-SHORT = steps(are_long=False)
-STEPS = [*SHORT, *steps(are_long=True)]
-LINES = [step.action for step in STEPS if isinstance(step.action, str)]
+STEPS = steps()
+SHORT = [step for step in STEPS if not step.is_long]
 TESTS = [step.action for step in STEPS if isinstance(step.action, Tests)]
 FILES = runner.git("ls-files", "--cached", "--others", "--exclude-standard").splitlines()
-# The runner, and a tool for people.
-NO_SUITES = {"system", "cluster"}
+# The modules with a function `main` that no step runs: tools for people, and parts of other programs.
+NO_STEPS = {"system", "freeze", "switchover", "network", "old-server", "grpcio-clients"}
 
 
 def functions(pattern: str) -> set[tuple[str, str]]:
     """The target and the name of each function in the integration tests that follows this pattern."""
-    targets = {file: file.relative_to(ROOT).parts[1] for file in ROOT.glob("tests/*/**/*.rs")}
+    targets = {file: file.relative_to(ROOT).parts[2] for file in ROOT.glob("tests/*/*/**/*.rs")}
     targets |= {file: f"{file.parts[-3]}-tests" for file in ROOT.glob("crates/**/tests/*.rs")}
     targets |= dict.fromkeys(ROOT.glob("crates/**/src/tests/*.rs"), "crates")
     function = re.compile(pattern + r"(?:async )?fn (\w+)", re.MULTILINE)
@@ -40,11 +40,16 @@ def functions(pattern: str) -> set[tuple[str, str]]:
 
 
 class Table(unittest.TestCase):
-    def test_each_script_has_a_row(self) -> None:
-        scripts = {path.name for path in (ROOT / "scripts/test").iterdir() if path.is_file() and not path.suffix}
-        self.assertEqual(scripts - NO_SUITES, set(re.findall(r"scripts/test/([\w-]+)", " ".join(LINES))))
+    def test_each_program_has_a_step(self) -> None:
+        files = [ROOT / file for file in FILES if re.fullmatch(r"tests/[^/]+(/(?!benches/)[^/]+)?/\w+\.(py|sh)", file)]
+        programs = [file for file in files if file.suffix == ".sh" or "\ndef main(" in file.read_text()]
+        self.assertEqual({file.stem.replace("_", "-") for file in programs} - NO_STEPS, PROGRAMS)
 
-    def test_each_target_has_a_short_form(self) -> None:
+    def test_each_folder_is_a_group_or_shared(self) -> None:
+        folders = {file.split("/")[1] for file in FILES if re.match("tests/.+/", file)}
+        self.assertEqual(folders, {*table.GROUPS, "common", "harness", "runner"})
+
+    def test_each_target_has_a_short_step(self) -> None:
         actions = [step.action for step in SHORT]
         # What one step leaves out, another one must run.
         whole = [
@@ -55,7 +60,7 @@ class Table(unittest.TestCase):
         self.assertEqual([target for target in TARGETS if Tests(target) not in whole], [])
 
     def test_each_long_test_has_a_step(self) -> None:
-        found = functions(r'#\[ignore = "scripts/soak.*\n')
+        found = functions(r'#\[ignore = "long: .*\n')
         self.assertTrue(found)
         for target, name in found:
             filters = [text for tests in TESTS if tests.are_long and tests.target == target for text in tests.filters]
@@ -72,12 +77,16 @@ class Table(unittest.TestCase):
         programs = {tool.installer[0] for tool in TOOLS.values()} - {"cargo"}
         self.assertEqual([program for program in programs if not os.access(ROOT / program, os.X_OK)], [])
 
-    def test_a_release_needs_the_whole_models_and_the_tests_of_data_safety(self) -> None:
-        names = {"aging", "kubernetes", "model", "planted", "seeds", "fuzz", "power-cuts.phases", "bit-flips.member"}
-        names |= {"etcd-suites.robustness", "cluster.upgrade", "guides.apply", "guides.rest", "log.long"}
+    def test_the_release_gate_has_the_tests_of_data_safety_and_upgrades(self) -> None:
+        names = {"aging", "model", "planted", "seeds", "power-cuts", "bit-flips.member", "histories.bugs", "log.long"}
+        names |= {"cluster.upgrade", "cluster.split", "layouts", "production.runbooks", "packages.upgrade"}
+        names |= {"apiserver", "kubeadm.helm", "etcd-suites.robustness", "guides.apply", "guides.rest"}
         for name in names:
-            needed = {bool(step.gate or step.release) for step in STEPS if name in (step.name, step.suite)}
-            self.assertEqual(needed, {True}, name)
+            self.assertEqual({step.release for step in STEPS if name in (step.name, step.suite)}, {True}, name)
+
+    def test_only_the_last_release_is_built(self) -> None:
+        installers = [name for name, tool in TOOLS.items() if tool.installer[0] == "scripts/install/release"]
+        self.assertEqual(installers, ["release"])
 
     def test_planted_faults_of_aging_need_a_program_that_passes_without_them(self) -> None:
         for program, status in (("exit 101", 101), ('[ -z "$PLANTED" ] || exit 101', 0), ("true", 1)):
@@ -87,10 +96,11 @@ class Table(unittest.TestCase):
     def test_names_differ(self) -> None:
         names = [step.name for step in STEPS]
         self.assertCountEqual(names, set(names))
+        names = [name for group_name, group in table.GROUPS.items() for name in (group_name, *group.suites)]
+        self.assertCountEqual(names, set(names))
 
     def test_each_path_exists(self) -> None:
         paths = {path for suite in table.SUITES.values() for path in suite.paths.split()}
-        paths |= {path for step in STEPS for path in step.gate.split()}
         self.assertEqual([path for path in paths if not any(file.startswith(path) for file in FILES)], [])
 
     def test_each_crate_names_its_suites(self) -> None:
@@ -106,31 +116,39 @@ class Table(unittest.TestCase):
                 minutes = runner.minutes([step for step in SHORT if step.suite in suites])
                 self.assertLessEqual(table.WARM_MINUTES + minutes, table.PUSH_BUDGET, sorted(suites))
 
-    def test_ci_and_the_release_check_are_within_their_budgets(self) -> None:
-        ci = table.COLD_MINUTES + runner.minutes([step for step in SHORT if step.ci])
-        self.assertLessEqual(ci, table.CI_BUDGET)
-        self.assertLessEqual(ci + runner.minutes([step for step in STEPS if step.release]), table.RELEASE_BUDGET)
+    def test_ci_and_the_release_gate_are_within_their_budgets(self) -> None:
+        ci = runner.minutes([step for step in STEPS if step.ci])
+        release = runner.minutes([step for step in STEPS if step.release])
+        self.assertLessEqual(table.COLD_MINUTES + ci, table.CI_BUDGET)
+        self.assertLessEqual(table.WARM_MINUTES + ci + release, table.RELEASE_BUDGET)
 
 
 class Package(unittest.TestCase):
-    def test_no_file_edits_the_search_path_of_modules(self) -> None:
+    def test_only_the_launcher_edits_the_search_path_of_modules(self) -> None:
         # The brackets keep this line from matching.
         search = ["git", "grep", "--untracked", "-nIE", r"sys[.]path|PYTHON[P]ATH|addsite[d]ir", "--", ":!*.md"]
+        search.append(":!tests/runner/launch")
         done = subprocess.run(search, cwd=ROOT, capture_output=True, text=True, check=False)
-        self.assertEqual((done.stdout, done.returncode), ("", 1), "make it a command of the package: see tests/runner/launch")
+        self.assertEqual(
+            (done.stdout, done.returncode), ("", 1), "make it a command of the package: see tests/runner/launch"
+        )
 
     def test_each_module_can_be_imported(self) -> None:
-        names = {module.name for module in pkgutil.walk_packages([str(ROOT / "tests/suites")], "suites.")}
-        # These need the client libraries in the virtual environment of scripts/test/day.
-        for name in sorted(names - {"tests.etcd.day.day", "tests.etcd.day.libraries", "tests.etcd.sick_member.grpcio_clients"}):
+        names = {module.name for module in pkgutil.walk_packages([str(ROOT / "tests")], "tests.")}
+        # These need the client libraries in the virtual environment of the suite `day`.
+        for name in sorted(
+            names - {"tests.etcd.day.day", "tests.etcd.day.libraries", "tests.etcd.sick_member.grpcio_clients"}
+        ):
             with self.subTest(name):
                 importlib.import_module(name)
 
     def test_each_link_starts_its_command_from_any_directory(self) -> None:
         links = [
-            file for file in FILES if (ROOT / file).is_symlink() and (ROOT / file).resolve() == ROOT / "tests/runner/launch"
+            file
+            for file in FILES
+            if (ROOT / file).is_symlink() and (ROOT / file).resolve() == ROOT / "tests/runner/launch"
         ]
-        self.assertIn("scripts/test/selftest", links)
+        self.assertIn("scripts/test/system", links)
         for link in links:
             done = subprocess.run([ROOT / link, "--help"], cwd="/", capture_output=True, text=True, check=False)
             self.assertIn(pathlib.Path(link).name, done.stdout + done.stderr, link)
@@ -152,119 +170,115 @@ class Order(unittest.TestCase):
         self.assertIsNone(next_step([other], [alone], 64))
 
 
-class Soak(unittest.TestCase):
-    """Runs the scripts in a repository with a table of four steps, which exit as their variables say."""
+class Command(unittest.TestCase):
+    """Runs scripts/test/system in a repository with a table of five steps, which exit as their variables say."""
 
     TABLE = """
 TOOLS["tool"] = Tool(["sh", "-c", "exit ${TOOL:-0}"])
 SUITES = {
-    "a": Suite([], [Step("exit ${A:-0}")], paths="source"),
-    "b": Suite(long=[Step("exit ${B:-0}", 5, name="one", tools=["tool"], gate="gated"),
-                     Step("eval $C", name="two", release=True)]),
-    "main": Suite([], [Step("exit ${M:-0}", ci=True)]),
+    "a": Suite("The first", [], [Step("exit ${A:-0}")], paths="source"),
+    "b": Suite("The second", long=[Step("exit ${B:-0}", 5, name="one", tools=["tool"]),
+                                   Step("eval $C", name="two", release=True)]),
+    "main": Suite("The third", [], [Step("exit ${M:-0}", ci=True)], [Step(f"true || {EXEC} mine", 9)]),
 }
+GROUP_OF = {"a": "letters", "b": "letters", "main": "words"}
+GROUPS = {group: Group("nothing", {name: SUITES[name] for name in SUITES if GROUP_OF[name] == group})
+          for group in GROUP_OF.values()}
 """
 
     def setUp(self) -> None:
         self.root = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
         for name in ("scripts/test", "tests/common", "tests/runner"):
             shutil.copytree(ROOT / name, self.root / name, symlinks=True)
-        for name in ("scripts/soak", "tests/runner/launch", "tests/__init__.py", "tests/Cargo.toml", ".gitignore"):
-            shutil.copy(ROOT / name, self.root / name, follow_symlinks=False)
+        for name in ("tests/__init__.py", "tests/Cargo.toml", ".gitignore"):
+            shutil.copy(ROOT / name, self.root / name)
         with (self.root / "tests/runner/table.py").open("a") as file:
             file.write(self.TABLE)
         self.commit()
 
     def commit(self) -> None:
         author = "-c user.name=test -c user.email=test@example.com"
-        status, text = self.shell(f"git init -q && git add . && git {author} commit -q --allow-empty -m change")
+        status, text = self.shell(f"git init -q && git add . && git {author} commit -q -m change")
         self.assertEqual(status, 0, text)
 
     def shell(self, line: str) -> tuple[int, str]:
-        variables = {"PATH": os.environ["PATH"], "CAIRN_BIN": sys.executable, "GIT_CONFIG_NOSYSTEM": "1"}
+        path = f"{self.root}/scripts/test:{os.environ['PATH']}"
+        variables = {"PATH": path, "CAIRN_BIN": sys.executable, "GIT_CONFIG_NOSYSTEM": "1"}
         done = subprocess.run(
             ["sh", "-c", line], cwd=self.root, env=variables, capture_output=True, text=True, check=False
         )
         return done.returncode, done.stdout + done.stderr
 
     def check(self, line: str, status: int, ran: str) -> str:
+        """Checks the exit status of a command line, and which steps have run. Returns its output."""
         found, text = self.shell(line)
         names = " ".join(sorted(re.findall(r"^(\S+) +\d+ s, CPU", text, re.MULTILINE)))
         self.assertEqual((found, names), (status, ran), text)
         return text
 
-    def test_it_reports_all_failures_and_resumes_with_their_seeds(self) -> None:
-        self.assertIn(
-            "Open failures: a, b.one", self.check("A=1 B=1 scripts/soak --jobs 1 --seed 7", 1, "a b.one b.two")
-        )
-        self.assertRegex(self.check("scripts/soak --resume", 0, "a b.one"), r"b.one +passed.*seed 7\n")
-        self.assertRegex(self.check("scripts/soak --list", 0, ""), r"b.one +passed.* 0.0 days ago")
+    def test_it_lists_the_groups_and_the_steps(self) -> None:
+        for line in ("system", "system --list"):
+            self.assertRegex(self.check(line, 0, ""), r"^letters .*\n  a .*The first\n  b .*\n\nwords ")
+        self.assertRegex(self.check("system b --list", 0, ""), r"b.one .* nightly .*\nb.two .* release +eval")
 
-    def test_it_resumes_on_one_commit_or_on_any(self) -> None:
-        self.check("scripts/soak b", 0, "b.one b.two")
+    def test_names_and_options_select_steps(self) -> None:
+        for arguments, ran in (
+            ("letters", "a b.one b.two"),
+            ("letters --without b.one", "a b.two"),
+            ("main", "main.short"),
+            ("main.long a", "a main.long"),
+            ("words --all", "main.long main.short"),
+            ("--short", "a main.short"),
+            ("--ci", "main.short"),
+        ):
+            self.check(f"system {arguments}", 0, ran)
+
+    def test_an_unknown_name_and_an_empty_selection_are_errors(self) -> None:
+        for arguments, status in (("b.three", 2), ("--build", 2), ("a --minutes 1", 2), ("b --short", 1)):
+            self.check(f"system {arguments}", status, "")
+
+    def test_exec_prefers_the_script_and_passes_arguments_and_the_status(self) -> None:
+        (self.root / "tests/common/mine.py").write_text("import sys\ndef main(): print(sys.argv[1:]); return 3")
+        self.assertEqual(self.check("system exec mine --list 'a b'", 3, ""), "['--list', 'a b']\n")
+        script = self.root / "tests/common/mine.sh"
+        script.write_text('#!/bin/sh\necho "script $1"')
+        script.chmod(0o755)
+        self.assertEqual(self.check("system exec mine --help", 0, ""), "script --help\n")
+        self.assertIn("local-cluster, mine", self.check("system exec other", 1, ""))
+
+    def test_a_skipped_step_fails_in_ci_and_a_long_step_fails_without_its_tool(self) -> None:
+        self.check("A=77 system a", 0, "a")
+        self.check("A=77 CI=true system a", 1, "a")
+        self.check("TOOL=1 system b.one", 1, "b.one")
+        self.check("TOOL=1 CI=true system b.one --install", 1, "")
+
+    def test_new_committed_and_moved_files_select_their_suites(self) -> None:
+        self.check("system --changed HEAD", 0, "")
+        self.check("echo text > source; system --changed HEAD", 0, "a")
         self.commit()
-        self.check("scripts/soak --unpassed", 0, "a")
-        self.check("scripts/soak --resume", 0, "b.one b.two")
+        self.check("system --changed HEAD~", 0, "a")
+        self.check("git mv source other; system --changed HEAD", 0, "a")
+        self.check("system --changed origin/main", 2, "")
 
-    def test_changed_files_are_no_commit(self) -> None:
-        self.check("touch new; scripts/soak", 0, "a b.one b.two")
-        self.check("scripts/soak --resume", 0, "a b.one b.two")
+    def test_only_its_own_run_decides_the_release_gate(self) -> None:
+        self.check("A=1 B=1 system --rotation letters", 1, "a b.one b.two")
+        self.check("system --release", 0, "a b.two")
+        self.assertIn("system a --seed 7\n", self.check("A=1 system --release --seed 7", 1, "a b.two"))
+        self.check("A=77 system --release", 1, "a b.two")
 
-    def test_a_skipped_step_and_one_without_its_tool_have_not_passed(self) -> None:
-        self.assertRegex(self.check("A=77 TOOL=1 scripts/soak", 1, "a b.one b.two"), r"a +skipped.*\nb.one +FAILED")
+    def test_a_failure_in_the_rotation_keeps_its_seed_until_the_step_passes(self) -> None:
+        text = self.check("A=1 B=1 system --rotation --jobs 1 --seed 7", 1, "a b.one b.two main.long")
+        self.assertIn("Open failures: a, b.one", text)
+        text = self.check("A=77 system --rotation letters", 0, "a b.one b.two")
+        self.assertRegex(text, r"a +FAILED.*\nb.one +passed.*seed 7\nb.two +passed.*seed \d{13}\n")
+        self.assertRegex(self.check("system --rotation --list", 0, ""), r"b.one +passed.* 0.0 days ago")
 
-    def test_rounds_repeat_a_step_until_it_fails(self) -> None:
-        self.check("C='mkdir target/once' scripts/soak 600 b --without b.one", 1, "b.two b.two")
+    def test_the_rotation_repeats_a_step_until_it_fails(self) -> None:
+        self.check("C='mkdir target/once' system --rotation --minutes 600 b.two", 1, "b.two b.two")
 
     def test_the_rotation_starts_with_the_oldest_result_even_if_that_step_is_too_long(self) -> None:
         for ran in ("a b.two", "b.one", "a b.two"):
-            self.check("scripts/soak 2 --jobs 1", 0, ran)
-
-    def test_a_release_needs_no_open_failure_of_any_commit(self) -> None:
-        self.check("M=1 scripts/soak main b.one", 1, "b.one main")
-        self.commit()
-        self.check("M=77 scripts/soak main", 0, "main")
-        self.check("scripts/soak --release", 1, "a b.two")
-        self.check("scripts/soak --release --list", 1, "")
-        self.check("scripts/soak main && scripts/soak --release --list", 0, "main")
-
-    def test_a_release_accepts_no_step_that_was_left_out_or_skipped(self) -> None:
-        for line, ran, lacking in (
-            ("scripts/soak --release --list", "", "a b.one b.two"),
-            ("scripts/soak --release --without a", "b.two", "a b.one"),
-            ("scripts/soak --release", "a b.two", "b.one"),
-            ("scripts/soak b.one && A=77 scripts/soak --release", "a b.one b.two", "a"),
-        ):
-            self.assertIn(f"Run: scripts/soak {lacking}\n", self.check(line, 1, ran))
-        self.check("touch new; scripts/soak --release a", 0, "a")
-
-    def test_a_pass_counts_until_its_subject_changes(self) -> None:
-        self.check("scripts/soak", 0, "a b.one b.two")
-        self.check("touch unrelated", 0, "")
-        self.commit()
-        shallow = "git clone -q --depth 1 file://$PWD target/copy && mkdir target/copy/target && cp -r target/soak target/copy/target"
-        self.check(f"{shallow} && target/copy/scripts/soak --release --list", 0, "")
-        for path, lacking in (("gated", "b.one"), ("source", "a"), ("Cargo.lock", "a b.two")):
-            for change in (f"echo text > {path}", f"echo more >> {path}", f"rm {path}"):
-                text = self.check(f"{change} && scripts/soak --release --list", 1, "")
-                self.assertIn(f"Run: scripts/soak {lacking}\n", text)
-                self.check(f"scripts/soak {lacking} && scripts/soak --release --list", 0, lacking)
-
-    def test_new_committed_and_moved_files_select_their_suites(self) -> None:
-        self.check("scripts/test/system --changed HEAD", 0, "")
-        self.check("echo text > source; scripts/test/system --changed HEAD", 0, "a")
-        self.commit()
-        self.check("scripts/test/system --changed HEAD~", 0, "a")
-        self.check("git mv source other; scripts/test/system --changed HEAD", 0, "a")
-        self.check("scripts/test/system --changed origin/main", 2, "")
-
-    def test_an_unknown_name_is_an_error(self) -> None:
-        self.check("scripts/soak b.three", 2, "")
-
-    def test_the_system_tests_are_the_short_forms(self) -> None:
-        self.check("scripts/test/system", 0, "a main")
-        self.check("scripts/test/system --ci", 0, "main")
-        self.check("A=77 CI=true scripts/test/system", 1, "a main")
+            self.check("system --rotation --minutes 2 --jobs 1 letters", 0, ran)
 
 
 class Launcher(unittest.TestCase):

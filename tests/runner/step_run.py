@@ -65,6 +65,9 @@ class Run:
         else:
             self.passed += 1
 
+    def is_empty(self) -> bool:
+        return not (self.passed or self.failed or self.skipped)
+
     def report(self) -> None:
         print(f"{self.step.name:26} {self.wall:4.0f} s, CPU {self.cpu:4.0f} s   {counts([self])}")
         for reason in self.reasons:

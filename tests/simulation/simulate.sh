@@ -1,7 +1,7 @@
 #!/bin/sh
 # Runs the simulator of whole clusters: as many seeds as fit into the time, and says what it tried.
 #
-#   scripts/test/simulate [SECONDS [SEEDS [FROM]]]      300 seconds, no bound on seeds, seeds from 1
+#   scripts/test/system exec simulate [SECONDS [SEEDS [FROM]]]      300 seconds, no bound on seeds, seeds from 1
 #
 # A seed that fails is named with the command that replays it; the exit status is then not zero.
 set -eu

@@ -1,4 +1,4 @@
-//! What `cairn apply` does to the folder. `scripts/test/guides` and the model in `deploy` cover the machines.
+//! What `cairn apply` does to the folder. The suite `guides` and the model in `deploy` cover the machines.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,4 @@
-//! The files of `cairn init`. `scripts/test/guides` runs clusters with them.
+//! The files of `cairn init`. The suite `guides` runs clusters with them.
 
 #![allow(clippy::unwrap_used)]
 

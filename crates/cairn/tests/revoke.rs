@@ -1,4 +1,4 @@
-//! `cairn cert revoke` and `cairn cert list`. `scripts/test/guides` uses them on running clusters.
+//! `cairn cert revoke` and `cairn cert list`. The suite `guides` uses them on running clusters.
 
 #![allow(clippy::unwrap_used)]
 

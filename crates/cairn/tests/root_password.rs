@@ -1,4 +1,4 @@
-//! `CAIRN_ROOT_PASSWORD`. `scripts/test/chart-pods` covers several members, replicas and restores.
+//! `CAIRN_ROOT_PASSWORD`. The suite `chart-pods` covers several members, replicas and restores.
 #![allow(clippy::unwrap_used)]
 
 use crate::hosts::{command, member, refusal, serving};

@@ -3,13 +3,13 @@
 # compares everything that comes back, the metrics and what Prometheus makes of them included.
 # Installs etcd and Prometheus unless CAIRN_ETCD_BIN_DIR and CAIRN_PROMETHEUS say where they are.
 #
-#   scripts/test/conformance                     everything
-#   scripts/test/conformance --seed 17           one sequence of requests, each of them told
-#   scripts/test/conformance --seeds 1000        more of them
-#   scripts/test/conformance --no-commands       sequences only
-#   scripts/test/conformance --members 3         the same with a cluster of each; requests go to all members
-#   scripts/test/conformance --etcd 3.5.1        against the older etcd
-#   scripts/test/conformance --no-prometheus     without the comparison of alerts and dashboards
+#   scripts/test/system exec conformance                     everything
+#   scripts/test/system exec conformance --seed 17           one sequence of requests, each of them told
+#   scripts/test/system exec conformance --seeds 1000        more of them
+#   scripts/test/system exec conformance --no-commands       sequences only
+#   scripts/test/system exec conformance --members 3         the same with a cluster of each; requests go to all members
+#   scripts/test/system exec conformance --etcd 3.5.1        against the older etcd
+#   scripts/test/system exec conformance --no-prometheus     without the comparison of alerts and dashboards
 #
 # CAIRN_BIN may name the cairn to test; otherwise an optimised one is built.
 set -euo pipefail

@@ -15,7 +15,7 @@
 //! With `CAIRN_TEST_MEMBERS=3` both systems are clusters, and each request goes to the next member. Ids and URLs of
 //! members are then hidden, and `differences-cluster.txt` allows some more differences.
 //!
-//! `scripts/test/conformance` runs all parts. All of them need etcd in `CAIRN_ETCD_BIN_DIR`.
+//! `scripts/test/system exec conformance` runs all parts. All of them need etcd in `CAIRN_ETCD_BIN_DIR`.
 
 #![allow(clippy::unwrap_used)]
 
@@ -80,7 +80,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Without options, few seeds run. `scripts/test/conformance` runs all.
+/// Without options, few seeds run. `scripts/test/system exec conformance` runs all.
 fn options() -> Result<Options> {
     let mut options = Options {
         seeds: 12,
@@ -201,7 +201,7 @@ fn print_differences(route: Route, seed: u64, options: &Options, divergence: &se
         Route::ProxiedEtcd => "--through-proxy etcd ",
     };
     println!(
-        "   again: scripts/test/conformance {members}{route}--seed {seed} --operations {}",
+        "   again: scripts/test/system exec conformance {members}{route}--seed {seed} --operations {}",
         options.operations
     );
 }

@@ -1,10 +1,10 @@
 """Runs honest workloads against Cairn and etcd, with etcd's Go client, Python's grpcio and etcd3gw. Fails if Cairn loses an
 event, returns a wrong result, or returns an error that etcd does not return.
 
-  scripts/test/day                                   a sample; etcd runs only where Cairn has returned an error
-  scripts/test/day --pairs                           every pair of values of two dimensions, always against both
-  scripts/test/day --proxies DIRECTORY               large puts through Caddy, HAProxy and nginx
-  scripts/test/day bursts,go,gzip,proxy,slow,256MiB  one case
+  scripts/test/system exec day                                   a sample; etcd runs only where Cairn has returned an error
+  scripts/test/system exec day --pairs                           every pair of values of two dimensions, always against both
+  scripts/test/system exec day --proxies DIRECTORY               large puts through Caddy, HAProxy and nginx
+  scripts/test/system exec day bursts,go,gzip,proxy,slow,256MiB  one case
 
 etcd has no replicas and no memory limit, so its clients then connect to members with default flags. The proxy for JSON is the
 gateway. An error counts if it recurs in a second run, since a stalled machine causes timeouts in any server. Each run also
@@ -171,5 +171,5 @@ def main() -> None:
         print(name, flush=True)
         for fault in faults(Case(*name.split(",")), options):
             failed = True
-            print(f"FAILED: scripts/test/day{flag} --seed {options.seed} {name}: {fault}", flush=True)
+            print(f"FAILED: scripts/test/system exec day{flag} --seed {options.seed} {name}: {fault}", flush=True)
     finish(failed)

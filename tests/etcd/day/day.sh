@@ -6,7 +6,7 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/cairn/clients
 skip() { echo "SKIPPED: $1"; exit 77; }
 
 command -v go > /dev/null || skip 'there is no go in PATH'
-"$root/scripts/test/clients" --install python
+"$root/tests/runner/launch" clients --install python
 # The module and the flags of the reference etcd, whose packages are compiled already.
 (cd "$root/scripts/install/etcd-module" && CGO_ENABLED=0 GOFLAGS='' GOWORK=off \
   go build -trimpath -buildvcs=false -o "$cache/day" "$root/tests/etcd/day/library.go")

@@ -43,7 +43,14 @@ def unpack_fixtures(repository: Path, originals: Path) -> None:
         (member / "wal").mkdir(parents=True)
         for packed, file in [("cairn.redb.gz", "cairn.redb"), ("wal.gz", f"wal/{0:016}-{0:016}.wal")]:
             (member / file).write_bytes(gzip.decompress((repository / fixture / packed).read_bytes()))
-    run("tar", "-xzf", repository / "tests/processes/cluster/fixtures/promotion-0.1.0.tar.gz", "promoted", "following", cwd=originals)
+    run(
+        "tar",
+        "-xzf",
+        repository / "tests/processes/cluster/fixtures/promotion-0.1.0.tar.gz",
+        "promoted",
+        "following",
+        cwd=originals,
+    )
 
 
 def make_originals() -> None:

@@ -1,9 +1,9 @@
 """Starts the last release and this one on the same generated data directories, and compares which member each serves.
 
-  scripts/test/layouts                  cases with every pair of the factors in tests/etcd/layouts/cases.py
-  scripts/test/layouts --cases 2000     fewer cases, or further random ones
-  scripts/test/layouts --case '[...]'   one case, as a report prints it
-  scripts/test/layouts --keep DIR       keeps the original directories and the results of the last release for the next run
+  scripts/test/system exec layouts                  cases with every pair of the factors in tests/etcd/layouts/cases.py
+  scripts/test/system exec layouts --cases 2000     fewer cases, or further random ones
+  scripts/test/system exec layouts --case '[...]'   one case, as a report prints it
+  scripts/test/system exec layouts --keep DIR       keeps the original directories and the results of the last release for the next run
 
 It fails if the last release serves a member with data and this one does anything else, if only this one serves an empty cluster,
 or if its second start serves something else than its first. It prints all other differences. It needs root.

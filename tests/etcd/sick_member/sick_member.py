@@ -1,8 +1,8 @@
 """Compares what clients with three endpoints experience on etcd and on Cairn, while one member is in a bad state.
 
-  scripts/test/sick-member                     all states; prints the table of benches/results.md
-  scripts/test/sick-member cut-off frozen      some states
-  scripts/test/sick-member --kubernetes DIR    a real kube-apiserver instead. scripts/install/kubernetes prints DIR
+  scripts/test/system exec sick-member                     all states; prints the table of benches/results.md
+  scripts/test/system exec sick-member cut-off frozen      some states
+  scripts/test/system exec sick-member --kubernetes DIR    a real kube-apiserver instead. scripts/install/kubernetes prints DIR
 
 It fails if a cell has a wrong result on Cairn, or is worse than on etcd in each of three rounds. Only the states with such a cell are
 repeated. benches/README.md has the method. It needs root, and strace for the stalled disks.

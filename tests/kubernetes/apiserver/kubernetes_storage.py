@@ -1,9 +1,9 @@
 """Runs Kubernetes' own storage tests, of the Go module k8s.io/apiserver, against one member and against a follower of three.
 
-  scripts/test/kubernetes-storage                          all packages, against target/release/cairn or what CAIRN_BIN names
-  scripts/test/kubernetes-storage etcd3 --members 3        this package, against three members
-  scripts/test/kubernetes-storage cacher --run TestWatch   the tests whose names match
-  scripts/test/kubernetes-storage --binary PATH            any server with etcd's flags, such as etcd itself
+  scripts/test/system exec kubernetes-storage                          all packages, against target/release/cairn or what CAIRN_BIN names
+  scripts/test/system exec kubernetes-storage etcd3 --members 3        this package, against three members
+  scripts/test/system exec kubernetes-storage cacher --run TestWatch   the tests whose names match
+  scripts/test/system exec kubernetes-storage --binary PATH            any server with etcd's flags, such as etcd itself
 
 The module comes from Go's module proxy. Needs Go, iproute2 and root: each package runs in network and process namespaces of its
 own. The output stays in target/kubernetes-storage until the next run with that number of members.

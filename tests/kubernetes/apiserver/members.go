@@ -1,4 +1,4 @@
-// scripts/test/kubernetes-storage copies this file into the package of k8s.io/apiserver that starts etcd for its tests.
+// scripts/test/system exec kubernetes-storage copies this file into the package of k8s.io/apiserver that starts etcd for its tests.
 // It replaces the embedded etcd by processes of the server under test.
 package testserver
 

@@ -1,8 +1,8 @@
 """Plants one cause of slowness or failure at a time under kube-apiserver, and checks that the operator's commands name it.
 
-  tests/runner/launch diagnosis                    all causes
-  tests/runner/launch diagnosis hot-key healthy    some causes
-  tests/runner/launch diagnosis --blind DESK       a drill for a person, with the causes in the order of --seed
+  scripts/test/system exec diagnosis                    all causes
+  scripts/test/system exec diagnosis hot-key healthy    some causes
+  scripts/test/system exec diagnosis --blind DESK       a drill for a person, with the causes in the order of --seed
 
 A cause passes if it has its effect, a command names its subject, and `cairn slow` blames nothing else. The logs have the output of each command.
 

@@ -1,6 +1,6 @@
 """Opens 10,000 connections with 100 watches each, and checks that the operator's commands stay quick and within the memory limit.
 
-  tests/runner/launch many-clients [--binary CAIRN]
+  scripts/test/system exec many-clients [--binary CAIRN]
 
 The clients write HTTP/2 frames themselves, since 10,000 clients of a library would need more memory than the member.
 """

@@ -1,7 +1,7 @@
 """Follows the guides for kubeadm and Helm on nodes with real kubeadm, kubelets and containerd. Needs Linux and root.
 
-  scripts/test/kubeadm --binary target/release/cairn               all cases
-  scripts/test/kubeadm --binary target/release/cairn tls restore   these, after the first case of their cluster
+  scripts/test/system exec kubeadm --binary target/release/cairn               all cases
+  scripts/test/system exec kubeadm --binary target/release/cairn tls restore   these, after the first case of their cluster
 
 Two clusters run side by side. One begins with `migrate`, and the other with `init`. The cases are in tests/kubernetes/kubeadm.
 """

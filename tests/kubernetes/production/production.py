@@ -4,10 +4,10 @@ kills. A real kube-apiserver runs on them, beside 100 Go clients with sessions, 
 The members are 2 ms from each other, and 40 ms from the standby. They start a year old, and serve every command and
 console screen in that state.
 
-  scripts/test/production            350 MB for about three minutes
-  scripts/test/production --long     1 GB for an hour, then a rollback, an upgrade and the runbooks; needs 35 GB in TMPDIR
-  scripts/test/production --memory   bursts for about five minutes, after which the heap must not have grown
-  scripts/test/production --data DIR 20 GB for an hour; the next run continues with the same data
+  scripts/test/system exec production            350 MB for about three minutes
+  scripts/test/system exec production --long     1 GB for an hour, then a rollback, an upgrade and the runbooks; needs 35 GB in TMPDIR
+  scripts/test/system exec production --memory   bursts for about five minutes, after which the heap must not have grown
+  scripts/test/system exec production --data DIR 20 GB for an hour; the next run continues with the same data
 
 It prints each criterion with its figure, and keeps the logs if one fails. It needs root, for network namespaces.
 """
@@ -489,7 +489,7 @@ def form_of(options: argparse.Namespace) -> Form:
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        "scripts/test/production", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        "scripts/test/system exec production", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
         "--binary", "--cairn", type=pathlib.Path, metavar="PATH", help="[default: CAIRN_BIN, or the release build]"

@@ -1,4 +1,4 @@
-"""Tests the criterion on made-up samples. `scripts/test/production --memory --planted` tests it on servers."""
+"""Tests the criterion on made-up samples. `scripts/test/system exec production --memory --planted` tests it on servers."""
 
 import unittest
 from collections.abc import Callable

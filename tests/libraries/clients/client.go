@@ -1,4 +1,4 @@
-// Command client puts a key with a lease, and watches it, with a client of etcd's. For older ones scripts/test/clients names
+// Command client puts a key with a lease, and watches it, with a client of etcd's. For older ones the suite `clients` names
 // their package instead.
 package main
 

@@ -2,9 +2,9 @@
 Kubernetes up to 1.22), Python's and Node's, each over TCP and, where it can, over a Unix socket. On Cairn, Patroni also
 switches over between two PostgreSQL servers, with a certificate as its only login.
 
-  scripts/test/clients                         against target/debug/cairn, or what CAIRN_BIN names
-  scripts/test/clients --binary /path/to/etcd  anything with etcd's flags
-  scripts/test/clients --install               only installs the clients
+  scripts/test/system exec clients                         against target/debug/cairn, or what CAIRN_BIN names
+  scripts/test/system exec clients --binary /path/to/etcd  anything with etcd's flags
+  scripts/test/system exec clients --install               only installs the clients
 
 The sources are in tests/libraries/clients. They are installed through Go's module proxy, PyPI and npm, and kept in
 ${XDG_CACHE_HOME:-~/.cache}/cairn; a client whose tool is missing here is skipped, and the exit status is then 77.
@@ -100,7 +100,7 @@ def go(name: str) -> list[str]:
 
 
 def python(name: str) -> list[str]:
-    # Newer versions of protobuf do not read the code that was generated for etcd3. etcd3gw is for scripts/test/day.
+    # Newer versions of protobuf do not read the code that was generated for etcd3. etcd3gw is for the suite `day`.
     return [environment(name, "etcd3==0.12.0", "protobuf==3.20.3", "etcd3gw==2.7.0"), str(SOURCES / name / "client.py")]
 
 

@@ -1,7 +1,7 @@
 """Moves a cluster of three members to three replicas and back, as docs/replicas.md describes, while clients use it.
 
-  scripts/test/move                    etcd's Go client with the old, the new and all endpoints, with and without AutoSyncInterval
-  scripts/test/move --kubernetes DIR   a real kube-apiserver instead; needs root. scripts/install/kubernetes prints DIR
+  scripts/test/system exec move                    etcd's Go client with the old, the new and all endpoints, with and without AutoSyncInterval
+  scripts/test/system exec move --kubernetes DIR   a real kube-apiserver instead; needs root. scripts/install/kubernetes prints DIR
 
 No request may fail that began between two steps. No lease, event or write may be lost, and no process may need a snapshot.
 A client's pause is its slowest request, or the time from its first failure to its last.

@@ -61,7 +61,7 @@ def assignments(text: str) -> dict[str, str]:
 
 
 def check_machines(machines: list[Machine]) -> None:
-    # scripts/test/production runs with these settings.
+    # The suite `production` runs with these settings.
     by_hand = assignments(SETTINGS_BLOCK.text + BY_HAND.block("Add TLS", "ETCD_CERT_FILE").text)
     del by_hand["ETCD_CLUSTER_SECRET"]
     for machine in machines:

@@ -160,7 +160,7 @@ def module_of(scenario: str) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(
-        "scripts/test/guides",
+        "scripts/test/system exec guides",
         description=__doc__,
         epilog=trial.__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,

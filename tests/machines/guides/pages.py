@@ -8,7 +8,7 @@ from tests.common.suite import ROOT
 WORKSTATION = "your workstation"
 WHERE = rf"\b[Oo]n\s\[?({WORKSTATION}|10\.0\.0\.\d|a member|one member|the survivor|that|each|every)"
 ANY_HEADING = ""
-# The machines reach no bucket, so their share takes its place. scripts/test/backups tests buckets.
+# The machines reach no bucket, so their share takes its place. The suite `backups` tests buckets.
 BUCKET, SHARE = "s3://bucket(/etcd)?", "file:///srv/backups"
 
 
@@ -110,7 +110,7 @@ GUIDES = [
 CANNOT_RUN = {
     DOCKER.block("Run in", "scripts/package").place: "builds the server; the suite runs it with --binary",
     MIGRATE.block("RKE2").place: "needs RKE2",
-    MIGRATE.block("Roll back", "kubernetes").place: "needs a kubelet; scripts/test/kubeadm executes it",
+    MIGRATE.block("Roll back", "kubernetes").place: "needs a kubelet; the suite `kubeadm` executes it",
 }
 
 

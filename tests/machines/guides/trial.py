@@ -1,6 +1,6 @@
 """With --run, a bash script runs in place of the guides, as root on the operator's machine. Its exit code is returned.
 
-  scripts/test/guides --machines 3 --run trial.sh
+  scripts/test/system exec guides --machines 3 --run trial.sh
 
 The machines m1, m2, ... have neither Cairn nor its user, and share /srv/backups. `ssh 10.0.0.1` or `ssh m1.test` logs in as
 `admin`, who may use sudo. The script has `cairn`, etcd's `etcdctl`, `expect`, and the .deb and the archive in ~/current and

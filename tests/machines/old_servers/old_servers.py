@@ -1,7 +1,7 @@
 """Runs Cairn with glibc 2.17 and the system calls of Linux 3.10, as CentOS 7 has them.
 
-  scripts/test/old-servers                  builds a binary against that glibc, without optimisation
-  scripts/test/old-servers --binary PATH    a binary of scripts/package
+  scripts/test/system exec old-servers                  builds a binary against that glibc, without optimisation
+  scripts/test/system exec old-servers --binary PATH    a binary of scripts/package
 
 Three members find each other by names from /etc/hosts and from DNS, survive a crash, and are restored from their backups.
 With CAIRN_ETCD_BIN_DIR, a directory of etcd is converted too. Needs root, and what scripts/install/sysroot needs.

@@ -1,9 +1,9 @@
 """Installs each package in a place of its own, and uses it: version, put, get, stop, and data that was there before.
 
-  scripts/test/packages                                 of a build that takes its time
-  scripts/test/packages --binary target/debug/cairn     of this binary
-  scripts/test/packages --before PATH                   over the data of an earlier release, whose binary this is
-  scripts/test/packages --git                           also `cargo install --git` of the last commit, which compiles
+  scripts/test/system exec packages                                 of a build that takes its time
+  scripts/test/system exec packages --binary target/debug/cairn     of this binary
+  scripts/test/system exec packages --before PATH                   over the data of an earlier release, whose binary this is
+  scripts/test/system exec packages --git                           also `cargo install --git` of the last commit, which compiles
 
 Each installation serves etcd's own etcdctl, from CAIRN_ETCD_BIN_DIR or scripts/install/etcd.
 
@@ -257,7 +257,7 @@ def test_archive(package: pathlib.Path, earlier: Earlier, folder: pathlib.Path) 
 
 
 def test_wheel(package: pathlib.Path, earlier: Earlier, folder: pathlib.Path) -> None:
-    """The command `cairn`. scripts/test/wrappers tests the fixtures."""
+    """The command `cairn`. The suite `wrappers` tests the fixtures."""
     platforms = package.stem.rpartition("-")[2].split(".")
     expect("the wheel's platform tags", platforms, sorted(platforms))
     run(sys.executable, "-m", "venv", str(folder))

@@ -1,6 +1,6 @@
 """Evaluates the alert rules of the manual with promtool: each accident fires exactly its alerts, and a healthy cluster none.
 
-scripts/test/alerts "$(scripts/install/prometheus promtool)"
+scripts/test/system exec alerts "$(scripts/install/prometheus promtool)"
 """
 
 import json

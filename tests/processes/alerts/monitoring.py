@@ -1,9 +1,9 @@
 """Lets Prometheus scrape a cluster: every panel of the dashboard has data, and the rules and colours follow a full quota, a
 restart and an outage.
 
-  scripts/test/monitoring CAIRN "$(scripts/install/prometheus)"
+  scripts/test/system exec monitoring CAIRN "$(scripts/install/prometheus)"
 
-An alert counts once it is pending. scripts/test/alerts tests how long each one waits.
+An alert counts once it is pending. The suite `alerts` tests how long each one waits.
 """
 
 import contextlib

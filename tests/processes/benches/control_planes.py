@@ -33,7 +33,15 @@ def main() -> None:
     options = parser.parse_args()
     # The module of the reference etcd has its client.
     subprocess.run(
-        ["go", "build", "-trimpath", "-buildvcs=false", "-o", CLIENTS, ROOT / "tests/processes/benches/control-planes.go"],
+        [
+            "go",
+            "build",
+            "-trimpath",
+            "-buildvcs=false",
+            "-o",
+            CLIENTS,
+            ROOT / "tests/processes/benches/control-planes.go",
+        ],
         cwd=ROOT / "scripts/install/etcd-module",
         env=os.environ | {"CGO_ENABLED": "0", "GOFLAGS": "", "GOWORK": "off"},
         check=True,

@@ -185,13 +185,13 @@ async fn moves_to_cairn_and_back(etcd: System) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "scripts/soak runs it: it kills etcd under load, which needs 3.5.3 or later"]
+#[ignore = "long: it kills etcd under load, which needs 3.5.3 or later"]
 async fn five_members_of_the_older_etcd_move_to_cairn_and_back() -> Result<()> {
     moves_to_cairn_and_back(System::Etcd).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "scripts/soak runs it: it takes minutes"]
+#[ignore = "long: it takes minutes"]
 async fn five_members_of_the_later_etcd_move_to_cairn_and_back() -> Result<()> {
     moves_to_cairn_and_back(System::LaterEtcd).await
 }

@@ -1,5 +1,5 @@
 //! Members in network namespaces, with real packets that are lost, delayed, duplicated and reordered, and cut links.
-//! `scripts/test/cluster --namespaces` sets this up; it needs root.
+//! `scripts/test/system exec local-cluster --namespaces` sets this up; it needs root.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
@@ -25,7 +25,8 @@ impl Network {
     /// Starts three members.
     fn start() -> Result<Self> {
         let directory = tempfile::tempdir()?;
-        let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/test/cluster"))
+        let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/test/system"))
+            .args(["exec", "local-cluster"])
             .args(["--namespaces", "--driven", "--binary"])
             .arg(System::under_test().binary()?)
             .arg("--data-dir")
@@ -42,7 +43,7 @@ impl Network {
             let line = network.line()?;
             if line.is_empty() {
                 let error = std::io::read_to_string(network.script.stderr.take().context("a pipe")?)?;
-                bail!("scripts/test/cluster: {error}");
+                bail!("scripts/test/system exec local-cluster: {error}");
             }
             if let Some((_, rest)) = line.split_once("  clients ") {
                 network.endpoints.push(rest.split(' ').next().context("an endpoint")?.to_owned());

@@ -82,7 +82,7 @@ async fn a_cluster_that_is_down_returns_when_its_members_are_started() -> Result
         run(&format!("cairn status --endpoints {}", cluster.endpoint(0).replace("http:", "https:")))?;
     ensure!(mistaken.code == 2 && !mistaken.err.contains("no member runs"), "{}", mistaken.err);
     cluster.indexes().try_for_each(|index| cluster.kill(index))?;
-    // No process is left to report it. `scripts/test/alerts` raises its alert.
+    // No process is left to report it. The suite `alerts` raises its alert.
     let down = run(&format!("cairn status --endpoints {} --command-timeout 1s", cluster.endpoint(0)))?;
     ensure!(down.code == 2 && down.err.contains(Kind::ClusterDown.next_step()), "{}", down.err);
 

@@ -53,7 +53,7 @@ async fn back_up(binary: &Path, directory: &Path, flags: &[String]) -> Result<(i
 }
 
 #[tokio::test]
-#[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
+#[ignore = "long: it needs the last release in CAIRN_RELEASED_BIN"]
 async fn a_restore_equals_that_of_the_last_release() -> Result<()> {
     let released =
         PathBuf::from(std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?);
@@ -91,7 +91,7 @@ async fn a_restore_equals_that_of_the_last_release() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
+#[ignore = "long: it needs the last release in CAIRN_RELEASED_BIN"]
 async fn the_last_release_reads_backups_to_which_a_stopping_follower_has_added() -> Result<()> {
     let released =
         PathBuf::from(std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?);

@@ -194,7 +194,7 @@ async fn a_member_with_a_corrupt_database_row_is_repaired() -> Result<()> {
 
 /// Some of the bytes belong to nothing, and others show themselves when all is read for the hashes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "scripts/soak runs it: chance decides what is damaged"]
+#[ignore = "long: chance decides what is damaged"]
 async fn a_member_with_a_damaged_store_has_the_data_of_the_others_in_the_end() -> Result<()> {
     for seed in 1..=4 {
         let mut rng = Rng(seed);

@@ -532,7 +532,7 @@ async fn a_replica_whose_data_differ_fetches_them_again() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
+#[ignore = "long: it needs the last release in CAIRN_RELEASED_BIN"]
 async fn a_tree_of_two_releases_follows_a_move_and_its_directories_open_in_both() -> Result<()> {
     let released = std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?;
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
@@ -553,7 +553,7 @@ async fn a_tree_of_two_releases_follows_a_move_and_its_directories_open_in_both(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
+#[ignore = "long: it needs the last release in CAIRN_RELEASED_BIN"]
 async fn siblings_of_two_releases_do_not_block_a_promotion() -> Result<()> {
     let released = std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?;
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
@@ -568,7 +568,7 @@ async fn siblings_of_two_releases_do_not_block_a_promotion() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
+#[ignore = "long: it needs the last release in CAIRN_RELEASED_BIN"]
 async fn a_cluster_and_a_standby_of_two_releases_move_in_both_directions() -> Result<()> {
     let released = std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?;
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;

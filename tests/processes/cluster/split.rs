@@ -244,7 +244,7 @@ async fn is_found_and_mended(size: usize, wrong: &[usize]) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "scripts/soak runs it: it needs 0.6.0 in CAIRN_RELEASED_BIN"]
+#[ignore = "long: it needs 0.6.0 in CAIRN_RELEASED_BIN"]
 async fn three_members_that_a_release_has_split_are_mended() -> Result<()> {
     for wrong in [&[1, 2][..], &[1], &[0, 1, 2]] {
         is_found_and_mended(3, wrong).await.with_context(|| format!("the wrong members are {wrong:?}"))?;
@@ -253,7 +253,7 @@ async fn three_members_that_a_release_has_split_are_mended() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "scripts/soak runs it: it needs 0.6.0 in CAIRN_RELEASED_BIN"]
+#[ignore = "long: it needs 0.6.0 in CAIRN_RELEASED_BIN"]
 async fn five_members_that_a_release_has_split_are_mended() -> Result<()> {
     for wrong in [&[1, 2, 3, 4][..], &[1]] {
         is_found_and_mended(5, wrong).await.with_context(|| format!("the wrong members are {wrong:?}"))?;

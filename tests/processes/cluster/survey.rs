@@ -346,7 +346,7 @@ async fn an_outage_is_one_entry_beside_etcd() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
+#[ignore = "long: it needs the last release in CAIRN_RELEASED_BIN"]
 async fn an_outage_of_two_releases_is_one_entry() -> Result<()> {
     let released = std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?;
     each_outage_is_one_entry([System::Cairn; 3], Some(released.into())).await

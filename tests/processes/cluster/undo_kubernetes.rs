@@ -1,5 +1,5 @@
 //! After exit code 0, Kubernetes can use what `undo` has put back. The writes here imitate those of a control plane;
-//! `scripts/test/kubernetes-undo` has a real one.
+//! `scripts/test/system exec kubernetes-undo` has a real one.
 
 use anyhow::{Result, ensure};
 use etcd_client::{Client, DeleteOptions, GetOptions};

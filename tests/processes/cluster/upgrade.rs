@@ -12,7 +12,7 @@ const WRITES: u64 = 50;
 
 /// Every mix of the two releases runs under load, with each member stopped once cleanly and killed once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
+#[ignore = "long: it needs the last release in CAIRN_RELEASED_BIN"]
 async fn members_are_upgraded_and_downgraded_one_at_a_time_under_load() -> Result<()> {
     let released =
         PathBuf::from(std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?);

@@ -234,7 +234,7 @@ async fn a_reload_is_logged_and_the_check_names_the_certificate_that_expires() -
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
+#[ignore = "long: it needs the last release in CAIRN_RELEASED_BIN"]
 async fn processes_of_the_last_release_are_named_as_too_old_and_show_their_versions() -> Result<()> {
     let released = std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?;
     let mut cluster = Cluster::start_with_secret(plan(2)).await?;

@@ -3,9 +3,9 @@
 # The status is 1 if either finds a violation, and 2 if either has no verdict. All flags of the command are accepted.
 # It builds Cairn first, unless CAIRN_BIN names a binary.
 #
-#   scripts/test/histories record DIR [FLAG]...   three members for 30 s; the histories stay in DIR
-#   scripts/test/histories check DIR [KIND]...    all kinds, or some: registers, appends, locks, elections, watches
-#   scripts/test/histories DIR [FLAG]...          both
+#   scripts/test/system exec histories record DIR [FLAG]...   three members for 30 s; the histories stay in DIR
+#   scripts/test/system exec histories check DIR [KIND]...    all kinds, or some: registers, appends, locks, elections, watches
+#   scripts/test/system exec histories DIR [FLAG]...          both
 #
 #   --seconds N                 how long
 #   --replicas                  the clients use six replicas in three levels, which have faults too; hashes are compared

@@ -1,6 +1,6 @@
 """Tests `cairn check linearizability` with real processes, and requires that Porcupine agrees with its verdicts.
 
-Usage: scripts/test/linearizability DIR [SERVER]. Failed runs stay below DIR. The binary is target/debug/cairn, or what CAIRN_BIN names.
+Usage: scripts/test/system exec linearizability DIR [SERVER]. Failed runs stay below DIR. The binary is target/debug/cairn, or what CAIRN_BIN names.
 With SERVER, a build with the feature sim/planted, it only checks which faults and workloads find the planted bugs.
 """
 

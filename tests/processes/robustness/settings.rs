@@ -126,7 +126,7 @@ fn a_setting_in_both_environment_and_flags_is_refused_as_in_etcd() -> Result<()>
     Ok(())
 }
 
-/// `scripts/test/cluster` takes commands from a pipe as from a terminal.
+/// `scripts/test/system exec local-cluster` takes commands from a pipe as from a terminal.
 #[test]
 fn the_script_that_starts_a_cluster_obeys_a_pipe() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -134,7 +134,8 @@ fn the_script_that_starts_a_cluster_obeys_a_pipe() -> Result<()> {
     // It takes two ports in a row for each member.
     let in_a_row = |pair: &&[Port]| pair[1].number() == pair[0].number() + 1;
     let port = ports.windows(2).find(in_a_row).context("two ports in a row")?[0].number();
-    let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/test/cluster"))
+    let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/test/system"))
+        .args(["exec", "local-cluster"])
         .args(["--members", "1", "--port", &port.to_string(), "--data-dir"])
         .arg(directory.path())
         .arg("--binary")

@@ -3,7 +3,7 @@
 //!
 //! A block of `console` has commands after `$ ` and their output. A block of `sh` is a script, in which every command must succeed.
 //! Blocks that cannot run here are listed in [`NOT_REPLAYED`] with the reason. The guides that need several machines or a
-//! service are executed by `scripts/test/guides` instead.
+//! service are executed by the suite `guides` instead.
 //!
 //! The pages use default ports, so each session runs in a network namespace of its own.
 
@@ -30,15 +30,15 @@ use shell::Shell;
 const NOT_REPLAYED: &[(&str, &str)] = &[
     ("cargo run ", "builds; the member that it starts runs here already"),
     ("cargo install ", "builds, and changes the machine"),
-    ("kubectl ", "needs Kubernetes; scripts/test/kubeadm runs them"),
+    ("kubectl ", "needs Kubernetes; the suite `kubeadm` runs them"),
     ("helm upgrade ", "the same"),
-    ("cairn check linearizability", "takes a minute; scripts/test/linearizability has the like"),
-    ("scripts/package image", "needs Kubernetes; scripts/test/kubeadm installs the chart"),
-    ("scripts/package wheel", "builds; scripts/test/wrappers installs and runs the wheel"),
+    ("cairn check linearizability", "takes a minute; the suite `histories` has the like"),
+    ("scripts/package image", "needs Kubernetes; the suite `kubeadm` installs the chart"),
+    ("scripts/package wheel", "builds; the suite `wrappers` installs and runs the wheel"),
     ("go mod edit ", "needs a Go module"),
     ("TEST_ASSET_ETCD=", "needs a controller; crates/cairn/tests/dev.rs starts a member as envtest does"),
     ("go tool pprof ", "needs Go, and takes its time"),
-    ("export ETCD=127.0.0.1:2379", "builds, and so do those below; scripts/test/recipes runs them all"),
+    ("export ETCD=127.0.0.1:2379", "builds, and so do those below; the suite `recipes` runs them all"),
     ("discovery serve ", "the same"),
     ("python3 docs/recipes/", "the same"),
     ("lock accounts ", "the same"),
@@ -82,7 +82,7 @@ fn every_page_with_commands_is_in_a_session() {
     }
 }
 
-/// Code on the pages is part of a program that `scripts/test/recipes` runs.
+/// Code on the pages is part of a program that the suite `recipes` runs.
 #[test]
 fn code_on_the_pages_is_that_of_the_recipes() {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");

@@ -1,9 +1,9 @@
 """Lets a fuzzer loose on every parser of foreign bytes, and says what it has found.
 
-  scripts/test/fuzz                     each target for a minute
-  scripts/test/fuzz 600                 for ten
-  scripts/test/fuzz 600 wal json        only these
-  scripts/test/fuzz --jobs 2 600        two at a time
+  scripts/test/system exec fuzz                     each target for a minute
+  scripts/test/system exec fuzz 600                 for ten
+  scripts/test/system exec fuzz 600 wal json        only these
+  scripts/test/system exec fuzz --jobs 2 600        two at a time
 
 The targets are in tests/simulation/fuzz/targets, and begin from what lies in tests/simulation/fuzz/corpus. What is found on the way is
 kept in target/fuzz/found, for the next run to go on from; what a target fails on is in target/fuzz/failures. An

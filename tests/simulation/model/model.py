@@ -67,7 +67,9 @@ def check(spin: str, settings: dict[str, int], expected: str, trail: bool) -> bo
                 sys.exit(f"{command[0]} failed:\n{done.stdout}")
             return done.stdout
 
-        pathlib.Path(folder, "main.pml").write_text("".join(lines) + f'#include "{ROOT}/tests/simulation/model/shortcuts.pml"\n')
+        pathlib.Path(folder, "main.pml").write_text(
+            "".join(lines) + f'#include "{ROOT}/tests/simulation/model/shortcuts.pml"\n'
+        )
         run(spin, "-a", "main.pml")
         level = "-O1" if expected == "nothing" else "-O0"
         run("gcc", level, "-w", "-DSAFETY", "-DNOREDUCE", "-DNOFAIR", "-DMEMLIM=1024", "-o", "pan", "pan.c")

@@ -1,4 +1,4 @@
-/* Raft with the two shortcuts of crates/raft/src/shortcuts.rs, for Spin. scripts/test/model sets the bounds and runs it.
+/* Raft with the two shortcuts of crates/raft/src/shortcuts.rs, for Spin. The suite `model` sets the bounds and runs it.
  * Macros in lower case have the names of the Rust functions that they mirror.
  *
  * An entry is a bit, and later entries have higher bits. A log is a set of entries, and an index is the log up to there. So

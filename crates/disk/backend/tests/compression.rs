@@ -408,7 +408,7 @@ fn a_flipped_bit_is_harmless_or_damage() {
 }
 
 #[test]
-#[ignore = "scripts/soak runs it: it opens a store for each byte"]
+#[ignore = "long: it opens a store for each byte"]
 fn a_flipped_bit_in_every_byte_is_harmless_or_damage() {
     flip_bytes(1);
 }

@@ -106,7 +106,7 @@ impl Subject {
     }
 }
 
-/// `scripts/soak` runs it with 5,000 new seeds.
+/// The suite `bit-flips` runs it with 5,000 new seeds.
 #[test]
 fn a_flipped_bit_leaves_the_complete_state_or_a_refusal_that_names_the_file() {
     let subjects = Subject::both();

@@ -1,4 +1,4 @@
-//! The files of the console behind a real port. `scripts/test/console` has a browser use them.
+//! The files of the console behind a real port. The suite `console` has a browser use them.
 
 use crate::common::{ask_with, with_settings};
 use web::{Access, Names};

@@ -71,7 +71,7 @@ fn replicas_follow_their_cluster_under_faults() {
     sample.pursue("snapshots", snapshots, 0, |seed| run(seed, 20).unwrap().snapshots);
 }
 
-/// `scripts/soak` runs a thousand.
+/// The suite `simulate` runs a thousand.
 #[test]
 fn a_tree_of_four_levels_follows_three_members() {
     let report = run(1, 120).unwrap();

@@ -1,4 +1,4 @@
-// Pins what `scripts/test/etcd-suites` builds: the tests of etcd as packages of other modules. `go mod tidy` would empty it.
+// Pins what the suite `etcd-suites` builds: the tests of etcd as packages of other modules. `go mod tidy` would empty it.
 module cairn/etcd-suites
 
 go 1.26.0

@@ -128,7 +128,7 @@ async fn advice_does_not_repeat_raising_an_already_raised_quota() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "scripts/soak runs it: it waits for a minute"]
+#[ignore = "long: it waits for a minute"]
 async fn the_alarm_ends_by_itself_after_the_quota_is_turned_off() -> Result<()> {
     let mut cluster = full(Plan::of(1), 200).await?;
     restart_each(&mut cluster, "--quota-backend-bytes=-1").await?;

@@ -471,7 +471,7 @@ fn the_three_properties_hold_under_concurrent_faults() {
 }
 
 #[test]
-#[ignore = "scripts/soak planted"]
+#[ignore = "long: it searches for planted bugs"]
 fn the_model_finds_each_planted_fault() {
     // The search begins at a seed that is known to find the fault, which saves time.
     let faults = [

@@ -394,7 +394,7 @@ fn the_status_is_true_a_minute_after_each_fault_of_the_location() {
 }
 
 #[test]
-#[ignore = "scripts/soak planted"]
+#[ignore = "long: it searches for planted bugs"]
 fn the_model_finds_each_planted_fault_of_outages() {
     for (fault, symptom) in [
         (Fault::MissingMeansEmptied, "written beside the share"),
