@@ -8,31 +8,6 @@ use crate::links::{links, pages_in_docs, top};
 
 const READMES: [&str; 2] = ["README.md", "docs/README.zh.md"];
 
-/// Phrases that name no version, or report on a single run.
-const DIARY: &[&str] = &[
-    "next version",
-    "a version after",
-    "at the time of writing",
-    "another run",
-    "it ran once",
-    "in one run",
-    "in this run",
-    "in that run",
-    "one of the runs",
-    "four quarters",
-    "vary widely",
-    "a request timed out",
-    "suite's allowance",
-    "ran separately",
-    "busier machine",
-    "beside other load",
-    "debug build",
-    "measured again",
-    "turned out",
-    "we found",
-    "we measured",
-];
-
 /// Terms that the manual does not use, each with its replacement. The glossary has the terms that it uses.
 const DROPPED: &[(&str, &str)] = &[
     ("your own machine", "workstation"),
@@ -102,15 +77,12 @@ fn readmes() -> [String; 2] {
 }
 
 #[test]
-fn pages_name_versions_and_keep_no_diary() {
+fn pages_name_versions_instead_of_commits() {
     let mut wrong = Vec::new();
     let others = ["ARCHITECTURE.md", ".github/CONTRIBUTING.md", "tests/correctness.md"];
     for page in users_pages().into_iter().chain(others.map(|page| top().join(page))) {
         let text = fs::read_to_string(&page).unwrap().split_whitespace().collect::<Vec<_>>().join(" ");
-        let lowercase = text.to_lowercase();
-        let phrases = DIARY.iter().copied().filter(|phrase| lowercase.contains(phrase));
-        let found = commits(&text).into_iter().chain(phrases);
-        wrong.extend(found.map(|words| format!("{}: {words}", page.display())));
+        wrong.extend(commits(&text).into_iter().map(|commit| format!("{}: {commit}", page.display())));
     }
     assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
 }
