@@ -4,6 +4,7 @@ set -euo pipefail
 root=$(realpath "$(dirname "$(realpath "$0")")/../../..")
 skip() { echo "SKIPPED: $1"; exit 77; }
 
+case " $* " in *' --help '* | *' -h '*) exec "$root/tests/runner/launch" layouts --help ;; esac
 etcd=${CAIRN_ETCD_BIN_DIR:-$("$root/scripts/install/etcd")} || skip 'etcd cannot be installed'
 released=${CAIRN_RELEASED_BIN:-$("$root/scripts/install/release")} || skip 'the last release cannot be built'
 exec "$root/tests/runner/launch" layouts \

@@ -5,6 +5,7 @@ root=$(realpath "$(dirname "$(realpath "$0")")/../../..")
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/cairn/clients
 skip() { echo "SKIPPED: $1"; exit 77; }
 
+case " $* " in *' --help '* | *' -h '*) exec "$root/tests/runner/launch" sick-member --help ;; esac
 command -v go > /dev/null || skip 'there is no go in PATH'
 "$root/tests/runner/launch" clients --install python
 # The module and the flags of the reference etcd, whose packages are compiled already.

@@ -4,6 +4,7 @@ set -euo pipefail
 root=$(realpath "$(dirname "$(realpath "$0")")/../../..")
 load=${XDG_CACHE_HOME:-$HOME/.cache}/cairn/clients/load
 
+case " $* " in *' --help '* | *' -h '*) exec "$root/tests/runner/launch" move --help ;; esac
 command -v go > /dev/null || { echo 'SKIPPED: there is no go in PATH'; exit 77; }
 # The module and the flags of the reference etcd, whose packages are compiled already.
 (cd "$root/scripts/install/etcd-module" && CGO_ENABLED=0 GOFLAGS='' GOWORK=off \
