@@ -105,6 +105,13 @@ impl Cluster {
         Ok(self.members[index].advertised())
     }
 
+    /// Sets the ports of a stopped member, for stored data that names them.
+    pub fn set_ports(&mut self, index: usize, client: testkit::Port, peer: testkit::Port) {
+        let settings = &mut self.members[index].settings;
+        settings.client = client;
+        settings.peer = peer;
+    }
+
     /// Changes the `--data-dir` of a stopped member. No file is moved.
     pub fn set_data_directory(&mut self, index: usize, directory: &Path) {
         self.members[index].settings.directory = directory.to_owned();

@@ -19,7 +19,7 @@ const WRITER: (&str, &str) = ("writer", "secret");
 const WRITES: u64 = 100;
 
 /// Grows a lone etcd to this size. While a member in `contested` is a learner, all later ones ask to join.
-pub(crate) async fn grow(etcd: System, size: usize, contested: &[usize]) -> Result<Cluster> {
+async fn grow(etcd: System, size: usize, contested: &[usize]) -> Result<Cluster> {
     let mut cluster = start(plan(&[etcd]).quick_elections().flags(&["--bcrypt-cost=4"])).await?;
     let mut client = cluster.client(&[0]).await?;
     (1..size).try_for_each(|_| cluster.expect(etcd).map(drop))?;

@@ -1,19 +1,18 @@
-//! Members that differ between members are found, and the steps of `docs/reference/corruption.md` mend them.
+//! Differences between members are found, and the steps of `docs/reference/corruption.md` mend them.
 
 use std::collections::BTreeSet;
 use std::io::Read as _;
 use std::net::TcpListener;
-use std::path::PathBuf;
+use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use etcd_client::{AlarmAction, AlarmType, MemberAddOptions, Permission};
 use tests::support::retry;
-use tests::{Cluster, System, wait_for, wait_for_problem};
+use tests::{Cluster, Port, System, wait_for, wait_for_problem};
 
 use System::{Cairn, Etcd, LaterEtcd};
 
 use crate::commands::run;
-use crate::grown::grow;
 use crate::mixed::wait_for_same_members;
 use crate::moving::{Migration, plan, start, start_as};
 
@@ -155,26 +154,38 @@ async fn list_of(cluster: &Cluster, index: usize) -> Result<BTreeSet<(u64, Strin
     listed.lines().map(member).collect()
 }
 
-/// 0.6.0 takes over the members in `wrong`, and lists learners in the place of the last half of the voters. All are then upgraded.
-async fn is_found_and_mended(size: usize, wrong: &[usize]) -> Result<()> {
-    let released =
-        PathBuf::from(std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?);
-    let mut cluster = grow(Etcd, size, &[size / 2]).await?;
-    let (kept, missing): (Vec<_>, Vec<_>) = cluster.indexes().partition(|index| *index <= size / 2);
-    cluster.client(&[0]).await?.put("before", "v", None).await?;
-    let right = list_of(&cluster, 0).await?;
-    for index in cluster.indexes().rev() {
-        cluster.terminate(index).await?;
-        cluster.set_binary(index, wrong.contains(&index).then(|| released.clone()));
-        start_as(&mut cluster, index, Cairn).await?;
-        ensure!((list_of(&cluster, index).await? != right) == wrong.contains(&index), "member {index}");
+/// Prepares a cluster whose member lists 0.6.0 has split, from the folder `first_port` of the archive. The
+/// member lists contain the ports, so each member has fixed ones, which count up from `first_port`.
+///
+/// Each cluster began as one member of etcd 3.5.1, and grew by one learner at a time. While member `size / 2`
+/// was a learner, etcd refused the later ones. Then the key `before` was written, 0.6.0 converted the members
+/// one by one, and all were killed. 0.6.0 replayed the refused entries, except at the members that etcd had
+/// restarted with `--snapshot-count=1` after the growth.
+fn unpack_split_cluster(size: usize, first_port: u16) -> Result<Cluster> {
+    let mut cluster = Cluster::prepare(plan(&[]).quick_elections().flags(&["--auto-repair"]))?;
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/processes/cluster/fixtures/split-0.6.0.tar.gz");
+    let unpacked = Command::new("tar")
+        .args(["-xzf", archive, "--strip-components=1", &first_port.to_string()])
+        .current_dir(cluster.directory())
+        .status()?;
+    ensure!(unpacked.success(), "{archive} cannot be unpacked");
+    let claim = |number: u16| Port::claim(number)?.with_context(|| format!("port {number} is in use"));
+    for client_port in (first_port..).step_by(2).take(size) {
+        let index = cluster.expect(Cairn)?;
+        cluster.set_ports(index, claim(client_port)?, claim(client_port + 1)?);
+        let members = (0..=index).map(|member| format!("m{member}={}", cluster.advertised_peer(member)));
+        cluster.set_joining(index, Vec::from_iter(members).join(","));
     }
-    cluster.flags_mut().push("--auto-repair".to_owned());
+    Ok(cluster)
+}
+
+/// The members in `wrong` list learners in place of the last half of the voters.
+async fn is_found_and_mended(size: usize, wrong: &[usize], first_port: u16) -> Result<()> {
+    let mut cluster = unpack_split_cluster(size, first_port)?;
+    let (kept, missing): (Vec<_>, Vec<_>) = cluster.indexes().partition(|index| *index <= size / 2);
     // Those that every member lists start first, so that all can follow the leader.
-    cluster.indexes().try_for_each(|index| cluster.kill(index))?;
     for members in [&kept, &missing] {
         for &index in members {
-            cluster.set_binary(index, None);
             cluster.start_member(index)?;
         }
         cluster.leader_of(&kept).await?;
@@ -244,19 +255,23 @@ async fn is_found_and_mended(size: usize, wrong: &[usize]) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: it needs 0.6.0 in CAIRN_RELEASED_BIN"]
+#[ignore = "long: it needs fixed ports, and mends several clusters"]
 async fn three_members_that_a_release_has_split_are_mended() -> Result<()> {
-    for wrong in [&[1, 2][..], &[1], &[0, 1, 2]] {
-        is_found_and_mended(3, wrong).await.with_context(|| format!("the wrong members are {wrong:?}"))?;
+    for (wrong, first_port) in [(&[1, 2][..], 9700), (&[1][..], 9710), (&[0, 1, 2][..], 9720)] {
+        is_found_and_mended(3, wrong, first_port)
+            .await
+            .with_context(|| format!("the wrong members are {wrong:?}"))?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: it needs 0.6.0 in CAIRN_RELEASED_BIN"]
+#[ignore = "long: it needs fixed ports, and mends several clusters"]
 async fn five_members_that_a_release_has_split_are_mended() -> Result<()> {
-    for wrong in [&[1, 2, 3, 4][..], &[1]] {
-        is_found_and_mended(5, wrong).await.with_context(|| format!("the wrong members are {wrong:?}"))?;
+    for (wrong, first_port) in [(&[1, 2, 3, 4][..], 9730), (&[1][..], 9740)] {
+        is_found_and_mended(5, wrong, first_port)
+            .await
+            .with_context(|| format!("the wrong members are {wrong:?}"))?;
     }
     Ok(())
 }
