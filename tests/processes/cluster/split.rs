@@ -191,8 +191,13 @@ async fn is_found_and_mended(size: usize, wrong: &[usize], first_port: u16) -> R
         cluster.leader_of(&kept).await?;
     }
 
-    let said = wait_for_report(&cluster, wrong[0], "Members have different member lists").await?;
-    ensure!(said.contains("has never started, and its peer URL"), "{said}");
+    // The learners are reported only once the members in `missing` listen at their peer URLs.
+    let said = retry("the learners are reported", async || {
+        let said = wait_for_report(&cluster, wrong[0], "Members have different member lists").await?;
+        ensure!(said.contains("has never started, and its peer URL"), "{said}");
+        anyhow::Ok(said)
+    })
+    .await?;
     if wrong.len() < size {
         ensure!(said.contains("member lists differ between members"), "{said}");
         let leader = cluster.leader_of(&kept).await?;
