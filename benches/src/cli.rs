@@ -101,14 +101,17 @@ pub(crate) fn parse() -> Result<Task> {
 fn command() -> Command {
     let path = value_parser!(PathBuf);
     let binary = |name: &'static str| Arg::new(name).long(name).value_name("PATH").value_parser(path.clone());
-    let compare = measuring(Command::new("compare"))
-        .arg(binary("etcd").help(
-            "etcd's binary [default: etcd in the directory that CAIRN_ETCD_BIN_DIR names, else in PATH]",
-        ))
-        .arg(binary("cairn").help("Cairn's binary [default: the one of `cargo build --release`]"))
-        .arg(binary("t4").help("t4's binary; it then takes part in the rows of one member that need none of etcd's flags"))
-        .about("etcd and Cairn alternately in one run: medians, ratios and targets")
-        .arg(flag("check", "exit with 1 when a target is missed or a row fails"));
+    let compare =
+        measuring(Command::new("compare"))
+            .arg(binary("etcd").help(
+                "etcd's binary [default: etcd in the directory that CAIRN_ETCD_BIN_DIR names, else in PATH]",
+            ))
+            .arg(binary("cairn").help("Cairn's binary [default: the one of `cargo build --release`]"))
+            .arg(binary("t4").help(
+                "t4's binary; it then takes part in the rows of one member that need none of etcd's flags",
+            ))
+            .about("etcd and Cairn alternately in one run: medians, ratios and targets")
+            .arg(flag("check", "exit with 1 when a target is missed or a row fails"));
     let run = measuring(Command::new("run"))
         .about("measure one system: a running endpoint, or a server that the driver starts")
         .arg(Arg::new("endpoint").long("endpoint").value_name("HOST:PORT").conflicts_with_all([

@@ -151,8 +151,10 @@ impl Outcome {
             .iter()
             .map(|target| {
                 let ours = cairn.median.get(target.metric).filter(|_| whole(cairn));
-                let medians = rivals.iter().filter_map(|rival| Some((rival.system, rival.median.get(target.metric)?)));
-                let best = medians.reduce(|one, other| if (other.1 > one.1) == target.wants_more() { other } else { one });
+                let medians =
+                    rivals.iter().filter_map(|rival| Some((rival.system, rival.median.get(target.metric)?)));
+                let best = medians
+                    .reduce(|one, other| if (other.1 > one.1) == target.wants_more() { other } else { one });
                 // A rival that has failed might have been the better one.
                 let rival = best.filter(|_| rivals.iter().all(|rival| whole(rival)));
                 let theirs = rival.map(|(_, median)| median);

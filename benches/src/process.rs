@@ -306,10 +306,14 @@ impl Server {
         let last = self.size();
         learner.identify(id);
         self.members.push(learner);
-        let founders =
-            format!("{},{}", self.members[last - 1].settings.initial_cluster, self.members[last].settings.initial_cluster);
+        let founders = format!(
+            "{},{}",
+            self.members[last - 1].settings.initial_cluster,
+            self.members[last].settings.initial_cluster
+        );
         let learner = &mut self.members[last];
-        (learner.added, learner.settings.state, learner.settings.initial_cluster) = (Some(id), "existing", founders);
+        (learner.added, learner.settings.state, learner.settings.initial_cluster) =
+            (Some(id), "existing", founders);
         self.spawn(last)?;
         Ok(self.address(last))
     }

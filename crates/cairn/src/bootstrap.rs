@@ -250,7 +250,7 @@ mod tests {
     use simple_dns::{CLASS, Name, Packet, RCODE, ResourceRecord};
 
     use super::*;
-    use settings::config::load::{System, LoadOutcome, load};
+    use settings::config::load::{LoadOutcome, System, load};
 
     fn config(flags: &str) -> Config {
         let args: Vec<String> = format!("cairn --data-dir=x {flags}").split(' ').map(str::to_owned).collect();

@@ -7,7 +7,7 @@ use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use clock::Backoff;
-use server::{StepResult, ClusterState, StartError, Step, Waiting};
+use server::{ClusterState, StartError, Step, StepResult, Waiting};
 use settings::config::{Config, url};
 use settings::note::{Level, Note};
 

@@ -46,7 +46,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use settings::config::load::{Loaded, System, LoadOutcome, WRONG_SETTING, load, refusal_notes};
+use settings::config::load::{LoadOutcome, Loaded, System, WRONG_SETTING, load, refusal_notes};
 use settings::config::{self, Config};
 use settings::line::{Line, Program};
 use settings::note::Note;

@@ -78,7 +78,8 @@ impl Ports {
         };
         // Members do not verify each other's self-signed certificates.
         let at_peers = at_peers.filter(|_| !peer.self_signed);
-        let client_tls = at_clients.clone().or_else(|| at_http.clone()).filter(|_| client.requires_client_cert());
+        let client_tls =
+            at_clients.clone().or_else(|| at_http.clone()).filter(|_| client.requires_client_cert());
         let used = [("client", at_clients), ("client", at_http), ("client", at_metrics), ("peer", at_peers)];
         let certificates = used.into_iter().filter_map(|(kind, server)| Some((kind, server?))).collect();
         Ok(Ports { listeners, peer_tls, client_cert_auth: client.client_cert_auth, client_tls, certificates })

@@ -12,9 +12,9 @@
 //! * Events of dependencies are written only at level warn and above.
 
 pub(crate) mod access;
+mod human_format;
 mod journal;
 mod line;
-mod human_format;
 mod queue;
 mod rotate;
 pub(crate) mod waiting;
@@ -58,7 +58,9 @@ fn open(options: &Options, format: Format) -> Result<Vec<Box<dyn Write + Send>>,
     let open = |output: &String| -> Result<Box<dyn Write + Send>, String> {
         match output.as_str() {
             // Human-readable lines are already escaped. Escaping them again would destroy their colour codes.
-            "stderr" if matches!(format, Format::HumanReadable { .. }) => Ok(Box::new(tty::stderr().unescaped())),
+            "stderr" if matches!(format, Format::HumanReadable { .. }) => {
+                Ok(Box::new(tty::stderr().unescaped()))
+            }
             "stderr" => Ok(Box::new(tty::stderr())),
             "stdout" => Ok(Box::new(tty::stdout())),
             JOURNAL => match Journal::open() {

@@ -2,7 +2,7 @@
 
 use ctl::{Command, Failure, Run, group};
 use discovery::Resolver;
-use proxy::{COMMANDS, Proxy, Running, ParsedCommand};
+use proxy::{COMMANDS, ParsedCommand, Proxy, Running};
 use settings::line::{Line, Program};
 use settings::note::Level;
 use tokio::runtime::Builder;

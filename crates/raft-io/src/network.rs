@@ -122,7 +122,8 @@ impl Network {
         on_event: impl Fn(Event) + Send + Sync + 'static,
     ) -> io::Result<Network> {
         let listener = TcpListener::bind(address)?;
-        let list: Vec<_> = initial_members.iter().map(|(id, address)| (*id, address.as_bytes().into())).collect();
+        let list: Vec<_> =
+            initial_members.iter().map(|(id, address)| (*id, address.as_bytes().into())).collect();
         let shared = Arc::new(Shared {
             cluster: cluster_id(&list),
             id,

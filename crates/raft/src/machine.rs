@@ -25,7 +25,8 @@ impl Raft {
         let mut stored = stored;
         let is_initial_member = stored.is_empty() && initial_members.contains(&config.id);
         if is_initial_member {
-            let voters = ConfState { voters: initial_members.to_vec(), ..ConfState::default() }.normalized()?.voters;
+            let voters =
+                ConfState { voters: initial_members.to_vec(), ..ConfState::default() }.normalized()?.voters;
             let initial_members: Vec<_> = voters.into_iter().map(|id| (id, Arc::default())).collect();
             (stored.hard_state, stored.entries) = bootstrap(&initial_members);
         }

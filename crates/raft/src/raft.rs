@@ -200,13 +200,7 @@ impl Raft {
             }
             (Body::TransferLeader, _) => {}
             (Body::PreVoteResponse(reply), Role::Candidate(_)) => {
-                self.role.step_vote_response(
-                    &mut self.state,
-                    message.from,
-                    message.term,
-                    reply.reject,
-                    true,
-                );
+                self.role.step_vote_response(&mut self.state, message.from, message.term, reply.reject, true);
             }
             (body, Role::Candidate(_)) => {
                 self.role.step_candidate(&mut self.state, message.from, message.term, body)

@@ -197,7 +197,9 @@ impl Role {
         };
         match &message.body {
             _ if message.term < state.term => {}
-            Body::Heartbeat { .. } => state.send_recovery_request(message.from, &ReadContext::Recovery(request)),
+            Body::Heartbeat { .. } => {
+                state.send_recovery_request(message.from, &ReadContext::Recovery(request))
+            }
             Body::ReadIndexResponse { index, context }
                 if ReadContext::decode(context) == ReadContext::Recovery(request) =>
             {
@@ -243,7 +245,8 @@ impl Role {
         if voters.is_empty() || state.log.conf_changes_to(state.log.last()) > 0 {
             return;
         }
-        let query = ReadContext::LogEndQuery { voters: queried_voters(&state.membership), request, last_term: None };
+        let query =
+            ReadContext::LogEndQuery { voters: queried_voters(&state.membership), request, last_term: None };
         let mut missing: Vec<NodeId> = voters.iter().chain(voters_outgoing).copied().collect();
         missing.retain(|id| *id != state.config.id && !reports.contains_key(id));
         state.dirty = true;
@@ -323,7 +326,9 @@ impl State {
                     || entries.iter().any(|entry| conflicts(entry.index, entry.term) || differs(entry))
             }
             Body::Heartbeat { context, .. } => match (history, HeartbeatContext::decode(context)) {
-                (Some(own), HeartbeatContext::Round { terms: Some(terms), .. }) => own.contradicts(&terms, commit),
+                (Some(own), HeartbeatContext::Round { terms: Some(terms), .. }) => {
+                    own.contradicts(&terms, commit)
+                }
                 _ => false,
             },
             Body::Snapshot(snapshot) => conflicts(snapshot.meta.index, snapshot.meta.term),

@@ -94,7 +94,9 @@ impl Role {
             }
             Body::HeartbeatResponse { context } if *term == state.term => {
                 let Role::Leader(leader) = self else { return None };
-                let HeartbeatContext::Round { number, .. } = HeartbeatContext::decode(context) else { return None };
+                let HeartbeatContext::Round { number, .. } = HeartbeatContext::decode(context) else {
+                    return None;
+                };
                 (number > leader.reads.newest()).then_some(Refusal::NeverSent)
             }
             _ => None,

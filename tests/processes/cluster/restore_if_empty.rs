@@ -395,7 +395,10 @@ async fn the_warning_outlasts_a_restart_and_ends_when_the_older_timeline_is_reti
 #[test]
 fn the_flag_is_refused_only_where_it_could_not_work() -> Result<()> {
     let site = Site::new(&["a", "b"])?;
-    let both = format!("--initial-cluster={},{}", site.machines[0].initial_cluster, site.machines[1].initial_cluster);
+    let both = format!(
+        "--initial-cluster={},{}",
+        site.machines[0].initial_cluster, site.machines[1].initial_cluster
+    );
     let service = format!("--discovery-endpoints={}", site.machines[1].client.url());
     for (flags, words) in [
         (&[FLAG, "--backup-url="][..], "needs the --backup-url"),

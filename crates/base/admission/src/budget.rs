@@ -387,7 +387,8 @@ impl Budget {
         };
         let grant = pool.grant_if(client, amount, |usage| {
             let is_full = resource == Queue && usage.used > self.longest_queue();
-            let fits = usage.waiting == 0 && !is_full && pool.fits(usage, client, amount) || is_within_allowance();
+            let fits =
+                usage.waiting == 0 && !is_full && pool.fits(usage, client, amount) || is_within_allowance();
             usage.delayed += u64::from(!fits && self.0.mode == Mode::Report);
             fits || self.0.mode == Mode::Report
         });

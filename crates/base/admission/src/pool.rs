@@ -118,8 +118,11 @@ impl Pool {
     pub(crate) fn next_need(&self) -> Option<usize> {
         let state = self.state.lock();
         let (_, next) = state.first_waiters().next()?;
-        let left =
-            if self.resource == Resource::Requests { 0 } else { self.required_headroom(&state.usage, &next.client) };
+        let left = if self.resource == Resource::Requests {
+            0
+        } else {
+            self.required_headroom(&state.usage, &next.client)
+        };
         Some(next.amount.max(left))
     }
 
@@ -173,7 +176,8 @@ impl Pool {
     pub(crate) async fn grant(self: &Arc<Self>, client: &Client, amount: usize, cost: usize) -> Grant {
         let ((granted, grant), flow) = (oneshot::channel(), (client.connection.id(), client.class));
         let waiter = Waiter { client: client.clone(), amount, cost: (cost.max(1) as u128) << 16, granted };
-        let _place = QueuePosition { pool: self, flow, arrival: self.change(|state| state.enqueue(flow, waiter)) };
+        let _place =
+            QueuePosition { pool: self, flow, arrival: self.change(|state| state.enqueue(flow, waiter)) };
         self.gauge.iter().for_each(|gauge| gauge.stale.notify_one());
         grant.await.expect("a waiter leaves the queue only with a grant, or with this future")
     }

@@ -29,7 +29,13 @@ impl StreamBuffer {
     pub fn new(budget: &Budget, connection: Option<&Connection>) -> StreamBuffer {
         let connection = connection.cloned().unwrap_or_else(|| Connection::new(String::new()));
         let client = Client { connection, user: String::new(), class: Class::Normal };
-        StreamBuffer { budget: budget.clone(), client, permit: Permit::default(), overhead: 0, longest: SHORT }
+        StreamBuffer {
+            budget: budget.clone(),
+            client,
+            permit: Permit::default(),
+            overhead: 0,
+            longest: SHORT,
+        }
     }
 
     /// Counts the stream in the priority class, so that the watchers of its connection cannot use up its allowance. Call this before the other methods.

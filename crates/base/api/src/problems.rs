@@ -21,7 +21,7 @@ pub enum Severity {
 impl Severity {
     /// The severity's name in messages and metric labels.
     pub fn name(self) -> &'static str {
-    match self {
+        match self {
             Self::Critical => "critical",
             Self::Error => "error",
             Self::Warning => "warning",
@@ -137,7 +137,7 @@ impl Kind {
 
     /// The problem's name in messages and metric labels.
     pub fn name(self) -> &'static str {
-    Self::ROWS[self as usize].0
+        Self::ROWS[self as usize].0
     }
 
     /// How urgent the problem is.
@@ -228,7 +228,8 @@ pub fn advise_no_replacement(problems: &mut [Problem]) {
             _ => continue,
         };
         problem.text = format!("{fact}, and the member lists differ. {}", lists_differ.next_step());
-        (problem.next_step, problem.command) = (lists_differ.next_step().to_owned(), lists_differ.command().to_owned());
+        (problem.next_step, problem.command) =
+            (lists_differ.next_step().to_owned(), lists_differ.command().to_owned());
     }
 }
 

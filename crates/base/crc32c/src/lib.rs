@@ -32,7 +32,11 @@ mod tests {
             let part = &bytes[random.below(64_usize)..][..length];
             let earlier = random.next_u64() as u32;
             assert_eq!(crc32c(part), reference::crc32c(part), "{length} bytes");
-            assert_eq!(crc32c_append(earlier, part), reference::crc32c_append(earlier, part), "{length} bytes");
+            assert_eq!(
+                crc32c_append(earlier, part),
+                reference::crc32c_append(earlier, part),
+                "{length} bytes"
+            );
         }
     }
 }

@@ -147,8 +147,8 @@ impl Points {
     fn set(&self, name: &str, terms: &str) -> Result<(), SetError> {
         let known = NAMES.iter().find(|known| **known == name);
         let known = known.ok_or_else(|| SetError::UnknownName(name.to_owned()))?;
-        let terms =
-            Terms::parse(terms).ok_or_else(|| SetError::Terms { name: name.to_owned(), terms: terms.to_owned() })?;
+        let terms = Terms::parse(terms)
+            .ok_or_else(|| SetError::Terms { name: name.to_owned(), terms: terms.to_owned() })?;
         self.0.lock().insert(known, terms);
         Ok(())
     }
@@ -192,7 +192,10 @@ mod tests {
     #[test]
     fn failpoints_are_set_listed_triggered_and_deleted() {
         let points = Points(Mutex::default());
-        assert_eq!(points.handle_request("PUT", "raftBeforeSave", "2*return(\"full\")->sleep(\"1m0.5s\")").0, 204);
+        assert_eq!(
+            points.handle_request("PUT", "raftBeforeSave", "2*return(\"full\")->sleep(\"1m0.5s\")").0,
+            204
+        );
         assert_eq!(points.handle_request("PUT", "raftBeforeSave", "explode").0, 400);
         assert_eq!(points.handle_request("PUT", "raftBeforeLunch", "panic").0, 400);
         let (status, list) = points.handle_request("GET", "", "");

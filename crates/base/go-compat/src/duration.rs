@@ -188,7 +188,10 @@ mod tests {
         for error in ["", "d", "1d5", "1d-1h", "1M", "1y", "99999999999999999999d", TOO_MUCH] {
             assert_eq!(parse_with_days(error), None, "{error}");
         }
-        assert_eq!(parse("1d").map_err(|error| error.to_string()), Err("time: unknown unit \"d\" in duration \"1d\"".to_owned()));
+        assert_eq!(
+            parse("1d").map_err(|error| error.to_string()),
+            Err("time: unknown unit \"d\" in duration \"1d\"".to_owned())
+        );
     }
 
     /// The sum overflows an `i128`.
@@ -197,12 +200,24 @@ mod tests {
     #[test]
     fn duration_errors_have_gos_text() {
         for invalid in ["", "s", "-", "1.2.3s", ".s", "99999999999h", TOO_MUCH] {
-            assert_eq!(parse(invalid).map_err(|error| error.to_string()), Err(format!("time: invalid duration {invalid:?}")));
+            assert_eq!(
+                parse(invalid).map_err(|error| error.to_string()),
+                Err(format!("time: invalid duration {invalid:?}"))
+            );
         }
         for without_unit in ["5", "1h5"] {
-            assert_eq!(parse(without_unit).map_err(|error| error.to_string()), Err(format!("time: missing unit in duration {without_unit:?}")));
+            assert_eq!(
+                parse(without_unit).map_err(|error| error.to_string()),
+                Err(format!("time: missing unit in duration {without_unit:?}"))
+            );
         }
-        assert_eq!(parse("5x").map_err(|error| error.to_string()), Err("time: unknown unit \"x\" in duration \"5x\"".to_owned()));
-        assert_eq!(parse("5 s").map_err(|error| error.to_string()), Err("time: unknown unit \" s\" in duration \"5 s\"".to_owned()));
+        assert_eq!(
+            parse("5x").map_err(|error| error.to_string()),
+            Err("time: unknown unit \"x\" in duration \"5x\"".to_owned())
+        );
+        assert_eq!(
+            parse("5 s").map_err(|error| error.to_string()),
+            Err("time: unknown unit \" s\" in duration \"5 s\"".to_owned())
+        );
     }
 }

@@ -216,9 +216,7 @@ impl Flags {
                             continue;
                         }
                         None if !rest.is_empty() => rest,
-                        None => line
-                            .next()
-                            .ok_or(FlagError::NoValueForShort(letter))?,
+                        None => line.next().ok_or(FlagError::NoValueForShort(letter))?,
                     };
                     self.set(flag, value)?;
                     break;
@@ -241,8 +239,8 @@ impl Flags {
             let value = crate::quote(value.as_bytes());
             let short = flag.short.map(|letter| format!("-{letter}, ")).unwrap_or_default();
             FlagError::InvalidValue { value, flag: format!("{short}--{}", flag.name), why }
-                    };
-                    flag.kind.check(value).map_err(invalid)?;
+        };
+        flag.kind.check(value).map_err(invalid)?;
         self.written.push((flag.name, value.to_owned()));
         let value = match flag.kind {
             // Normalize the list, so that the values of a repeated flag can be appended to it.

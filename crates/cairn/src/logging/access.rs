@@ -68,7 +68,11 @@ pub(crate) fn open(output: &str, level: AccessLevel) -> Result<Option<AccessLog>
     let target = Target::open(output).map_err(|error| {
         format!("couldn't open --access-log {output:?}: {}", go_compat::system_words(&error))
     })?;
-    let loss = Arc::new(Loss { counts: Arc::clone(&counts), next_warning: AtomicU64::new(0), began: Instant::now() });
+    let loss = Arc::new(Loss {
+        counts: Arc::clone(&counts),
+        next_warning: AtomicU64::new(0),
+        began: Instant::now(),
+    });
     let writer = Writer { target, loss: Arc::clone(&loss) };
     let queue = Queue::start(vec![Box::new(writer)], QUEUE_BYTES, |_| String::new());
     if QUEUE.set(queue).is_err() {

@@ -42,9 +42,12 @@ impl Journal {
     fn send(&self, line: &str) -> io::Result<()> {
         let Head { priority, package } = Head::of(line);
         let mut entry = Vec::with_capacity(line.len() + 96);
-        for (field, value) in
-            [("PRIORITY", priority), ("PACKAGE", package), ("SYSLOG_IDENTIFIER", &self.name), ("MESSAGE", line)]
-        {
+        for (field, value) in [
+            ("PRIORITY", priority),
+            ("PACKAGE", package),
+            ("SYSLOG_IDENTIFIER", &self.name),
+            ("MESSAGE", line),
+        ] {
             // The protocol's length-prefixed format, which is needed for values with line breaks and works for all values.
             entry.extend_from_slice(field.as_bytes());
             entry.push(b'\n');

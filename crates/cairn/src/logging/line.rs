@@ -109,7 +109,9 @@ impl Line {
                 }
                 head.push('\n');
             }
-            Format::HumanReadable { is_coloured } => return human_format::line(level, at, &message, &plain, is_coloured),
+            Format::HumanReadable { is_coloured } => {
+                return human_format::line(level, at, &message, &plain, is_coloured);
+            }
         }
         head
     }

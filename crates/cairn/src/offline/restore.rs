@@ -136,7 +136,8 @@ pub struct Restored {
 /// # Errors
 /// The source or the destination is unusable. No member was created.
 pub fn restore(options: &Restore, progress: Progress<'_>) -> Result<Restored, Error> {
-    let initial_members = server::initial_members(&options.members, &options.token).map_err(|error| Error::Members(error.to_string()))?;
+    let initial_members = server::initial_members(&options.members, &options.token)
+        .map_err(|error| Error::Members(error.to_string()))?;
     let own = initial_members.values().find(|member| member.name == options.name).ok_or_else(|| {
         Error::Members(format!(
             "couldn't find local name {:?} in the initial cluster configuration",
@@ -194,7 +195,12 @@ fn load(
         apply::restore_received(&backend, state, initial_members, options.bump, &options.protection.into())
     } else {
         let file = ProgressReader::new(file, Phase::Reading, &mut progress);
-        apply::restore(&backend, file.map_err(Error::io("read", &options.snapshot))?, initial_members, options.bump)
+        apply::restore(
+            &backend,
+            file.map_err(Error::io("read", &options.snapshot))?,
+            initial_members,
+            options.bump,
+        )
     };
     let (restored, total) = (restored.map_err(Error::State)?, backend.size());
     progress(Phase::Opening, 0, total);

@@ -73,7 +73,8 @@ fn needs_value(family: &'static Command, word: &str) -> bool {
     while let Some(command) = commands.pop() {
         known.extend(command.flags.iter().chain(command.shared));
         // etcdctl's commands are skipped. As in etcdctl, their boolean flags, such as `--cluster`, can only follow the command's names.
-        commands.extend(command.below.iter().filter(|below| !is_program(below) && !ctl::is_etcdctl_alias(below)));
+        commands
+            .extend(command.below.iter().filter(|below| !is_program(below) && !ctl::is_etcdctl_alias(below)));
     }
     known.retain(|flag| flag.name == name || flag.short.is_some_and(|letter| name.chars().eq([letter])));
     match known.is_empty() {

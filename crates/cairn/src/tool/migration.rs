@@ -63,7 +63,11 @@ pub(super) fn export(call: &Call) -> Result<String, Failure> {
     if to.is_empty() != in_place {
         return Err(Failure::args("migrate export requires either --to or --in-place"));
     }
-    let to = &if in_place { dirs.root().to_owned() } else { Directories::of_command(to, "", "").map_err(|error| error.to_string())?.data };
+    let to = &if in_place {
+        dirs.root().to_owned()
+    } else {
+        Directories::of_command(to, "", "").map_err(|error| error.to_string())?.data
+    };
     let [lift_fence, compact] = ["lift-fence", "compact"].map(|flag| call.flags.is_set(flag));
     let overrides = migrate::Overrides { lift_fence, compact };
     let exported = retry_while_in_use(call, || {

@@ -77,10 +77,13 @@ fn parse(call: &Call) -> Result<Restore, Failure> {
 pub(super) fn new_member(call: &Call) -> Result<Restore, Failure> {
     let text = |name| call.flags.text(name).to_owned();
     let name = text("name");
-    let advertised = Url::parse_list(&text("initial-advertise-peer-urls")).map_err(|error| error.to_string())?;
-    let members = cluster::parse_initial(&name, &text("initial-cluster"), &advertised).map_err(|error| error.to_string())?;
+    let advertised =
+        Url::parse_list(&text("initial-advertise-peer-urls")).map_err(|error| error.to_string())?;
+    let members = cluster::parse_initial(&name, &text("initial-cluster"), &advertised)
+        .map_err(|error| error.to_string())?;
     let Directories { data: data_dir, wal } =
-        Directories::of_command(&text("data-dir"), &text("wal-dir"), &name).map_err(|error| error.to_string())?;
+        Directories::of_command(&text("data-dir"), &text("wal-dir"), &name)
+            .map_err(|error| error.to_string())?;
     let wal_dir = wal.unwrap_or_else(|| data_dir.join("member").join("wal"));
     Ok(Restore {
         members: members.iter().map(|(name, urls)| (name.clone(), url::strings(urls))).collect(),
@@ -199,7 +202,8 @@ mod tests {
             let line: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
             let call = ctl::parse(&CAIRN, &line).unwrap();
             let options = new_member(&call).unwrap();
-            let initial_members = server::initial_members(&options.members, &token(&call, &options, source)).unwrap();
+            let initial_members =
+                server::initial_members(&options.members, &token(&call, &options, source)).unwrap();
             server::cluster_id(&Vec::from_iter(initial_members.into_keys()))
         };
         let [one, other, default] = [1, 2, DEFAULT].map(|source| id("restore s3://b", source));

@@ -208,7 +208,9 @@ impl Cluster {
 
     /// The members in the state [`MembershipState::Regular`]. There is always at least one.
     pub(crate) fn regular(&self) -> Vec<usize> {
-        (0..self.members).filter(|&index| self.nodes[index].membership.get() == MembershipState::Regular).collect()
+        (0..self.members)
+            .filter(|&index| self.nodes[index].membership.get() == MembershipState::Regular)
+            .collect()
     }
 
     /// Whether the server is meant to run, which is true unless it is retired.
@@ -226,13 +228,16 @@ impl Cluster {
         self.nodes[index].membership.set(membership);
         let mut absent = run.hints.absent.borrow_mut();
         absent.retain(|other| *other != index);
-        absent.extend(matches!(membership, MembershipState::Retired | MembershipState::Joining).then_some(index));
+        absent.extend(
+            matches!(membership, MembershipState::Retired | MembershipState::Joining).then_some(index),
+        );
     }
 
     /// Chooses up to `count` of `members` for replacement. The last one that runs each binary is spared, because its removal could raise the cluster version above the version that it supports.
     pub(crate) fn replaceable(&self, members: Vec<usize>, count: usize) -> Vec<usize> {
         let path = |at: usize| &self.server(members[at]).path;
-        let has_same_binary_later = |&at: &usize| (at + 1..members.len()).any(|later| path(later) == path(at));
+        let has_same_binary_later =
+            |&at: &usize| (at + 1..members.len()).any(|later| path(later) == path(at));
         (0..members.len()).filter(has_same_binary_later).map(|at| members[at]).take(count).collect()
     }
 
@@ -318,7 +323,8 @@ impl Cluster {
     pub(crate) fn wipe(&self, index: usize, id: u64) -> Result<()> {
         self.identify(index, id);
         let members = self.regular().into_iter().chain([index]);
-        let members = Vec::from_iter(members.map(|member| format!("{}={}", self.name(member), self.peer_url(member))));
+        let members =
+            Vec::from_iter(members.map(|member| format!("{}={}", self.name(member), self.peer_url(member))));
         let mut settings = self.nodes[index].settings.borrow_mut();
         settings.initial_cluster = members.join(",");
         settings.state = "existing";
@@ -370,7 +376,8 @@ impl Cluster {
             self.identify(index, status.header?.member_id);
             Some((self.id(index), status.leader, status.raft_term))
         };
-        let views: Vec<_> = join_all((0..self.size()).map(status_of)).await.into_iter().collect::<Option<_>>()?;
+        let views: Vec<_> =
+            join_all((0..self.size()).map(status_of)).await.into_iter().collect::<Option<_>>()?;
         process_harness::agreed_leader(&views[..self.members])
     }
 }

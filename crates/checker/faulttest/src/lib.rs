@@ -69,7 +69,8 @@ fn conclude_run(options: &Options) -> anyhow::Result<(String, history_checker::H
     let checked_run = history_checker::check_run(&options.directory, options.workloads.as_deref())
         .map_err(anyhow::Error::msg)?;
     // The report for a subset of the workloads must not overwrite the report of the whole run.
-    let is_partial = options.workloads.as_ref().is_some_and(|chosen| *chosen != checked_run.journal.workloads);
+    let is_partial =
+        options.workloads.as_ref().is_some_and(|chosen| *chosen != checked_run.journal.workloads);
     let path = options.directory.join(if is_partial { "report-partial.html" } else { "report.html" });
     let mut text = summary::text(&checked_run);
     match std::fs::write(&path, report::html(&checked_run)) {

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, HEARTBEAT};
 use crate::requests::{delete, put, revision};
-use crate::run::{REQUEST_TIMEOUT, LONG_TIMEOUT, Run};
+use crate::run::{LONG_TIMEOUT, REQUEST_TIMEOUT, Run};
 use crate::schedule::{Fault, Layer, ScheduledFault, groups};
 use crate::{progress, workloads};
 
@@ -71,13 +71,15 @@ impl<'a> Nemesis<'a> {
         let first = run.options.plants("serializable").then_some(Fault::Partition);
         for mut group in groups(&run.options.faults, run.options.seed, first) {
             for scheduled in &mut group {
-                (scheduled.delay, scheduled.length) = (self.scale_for_distance(scheduled.delay), self.scale_for_distance(scheduled.length));
+                (scheduled.delay, scheduled.length) =
+                    (self.scale_for_distance(scheduled.delay), self.scale_for_distance(scheduled.length));
             }
             let healthy_time = std::mem::take(&mut group[0].delay);
             run.sleep_unless_stopped(healthy_time / 2).await;
             // Compaction pauses for these faults. Watches on a lagging member survive its snapshot only if their history is kept, and the hash of a damaged member is comparable only if all members have the same compacted revision.
-            let needs_history =
-                |scheduled: &ScheduledFault| matches!(scheduled.fault, Fault::Snapshot | Fault::Bitflip | Fault::Truncate);
+            let needs_history = |scheduled: &ScheduledFault| {
+                matches!(scheduled.fault, Fault::Snapshot | Fault::Bitflip | Fault::Truncate)
+            };
             self.may_compact.set(!group.iter().any(needs_history));
             run.hints.fault_group.update(|number| number + 1);
             run.sleep_unless_stopped(healthy_time / 2).await;
@@ -87,9 +89,11 @@ impl<'a> Nemesis<'a> {
             }
             // The faults are polled in reverse order, so that even a busy machine starts a later fault that is due before it heals the first.
             let injections = group.iter().enumerate().rev();
-            let injections =
-                injections.map(|(at, scheduled)| self.run_fault(*scheduled, (at == 0).then_some(leader), group.len() == 1));
-            let injected = Vec::from_iter(try_join_all(injections).await?.into_iter().rev().flatten()).join(", ");
+            let injections = injections.map(|(at, scheduled)| {
+                self.run_fault(*scheduled, (at == 0).then_some(leader), group.len() == 1)
+            });
+            let injected =
+                Vec::from_iter(try_join_all(injections).await?.into_iter().rev().flatten()).join(", ");
             self.recover().await.with_context(|| format!("after {injected}"))?;
         }
         self.may_compact.set(true);
@@ -286,7 +290,10 @@ impl<'a> Nemesis<'a> {
             }
             Fault::Link => {
                 links.set_both(target, targets[1], Link::Stalled);
-                let left = run.options.length.saturating_sub(run.recorder.now() + scheduled.length + REQUEST_TIMEOUT / 2);
+                let left = run
+                    .options
+                    .length
+                    .saturating_sub(run.recorder.now() + scheduled.length + REQUEST_TIMEOUT / 2);
                 // etcd does not recover while the link is cut, and that is no violation.
                 let _ = timeout(self.scale_for_distance(CUT_LINK_RECOVERY).min(left), async {
                     while run.probe().await.contains(&false) {
@@ -319,8 +326,8 @@ impl<'a> Nemesis<'a> {
             Fault::Partition | Fault::PartitionLeader | Fault::PauseLeader | Fault::Split
         );
         if isolates_member && self.cluster.members >= 3 {
-            let deadline =
-                (self.run.recorder.now() + 2 * self.run.request_timeout()).min(self.run.options.length - REQUEST_TIMEOUT / 2);
+            let deadline = (self.run.recorder.now() + 2 * self.run.request_timeout())
+                .min(self.run.options.length - REQUEST_TIMEOUT / 2);
             // While a second fault is active, the other members may have no quorum, so waiting for writes is pointless.
             let is_alone = || self.layers.iter().filter(|layer| layer.try_lock().is_err()).count() == 1;
             while writes.get() < goal && is_alone() && self.run.recorder.now() < deadline {
@@ -331,8 +338,10 @@ impl<'a> Nemesis<'a> {
 
     /// Sends a request to the server `index`, with twice the clients' timeout.
     async fn call<Q: UnaryRequest>(&self, index: usize, request: Q) -> Result<Q::Response> {
-        let result =
-            async { self.run.connect(index).await?.call_within(request, 2 * self.run.request_timeout()).await }.await;
+        let result = async {
+            self.run.connect(index).await?.call_within(request, 2 * self.run.request_timeout()).await
+        }
+        .await;
         result.map_err(|error| anyhow!("{error}"))
     }
 

@@ -136,7 +136,11 @@ impl Options {
             cluster_id: cluster_id.transpose().context("--cluster needs a hexadecimal ID")?,
             directory: if directory.is_empty() { format!("linearizability-{id:08x}") } else { directory }
                 .into(),
-            workloads: choose(flags, "workloads", &Workload::ALL.map(|workload| (workload, workload.name())))?,
+            workloads: choose(
+                flags,
+                "workloads",
+                &Workload::ALL.map(|workload| (workload, workload.name())),
+            )?,
             length: Duration::from_secs(number("seconds", 1..=86_400)?),
             members,
             distance: Distance { round_trips: round_trips(flags, members)?, bits_per_second: None },

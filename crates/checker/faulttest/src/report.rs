@@ -2,7 +2,7 @@
 
 mod charts;
 
-use history_checker::{Finding, Injection, CheckedRun, seconds};
+use history_checker::{CheckedRun, Finding, Injection, seconds};
 
 use crate::schedule::Fault;
 use crate::summary::{counted, facts, headline, latencies, overlaps, verdict_label};
@@ -38,7 +38,11 @@ pub(crate) fn html(checked_run: &CheckedRun) -> String {
              request and its response, and the red operation contradicts the others. Once members have \
              diverged, later violations may be mere consequences.";
         page.extend(findings.iter().map(violation));
-        page.extend(undecided_reasons.first().map(|_| format!("<h2>Left undecided</h2>{}", bullets(undecided_reasons))));
+        page.extend(
+            undecided_reasons
+                .first()
+                .map(|_| format!("<h2>Left undecided</h2>{}", bullets(undecided_reasons))),
+        );
     }
     for exit in &journal.exits {
         let [node, status, log] = [&exit.node, &exit.status, &exit.log].map(|text| escape(text));
@@ -66,7 +70,8 @@ fn violation(finding: &Finding) -> String {
     let rows = witnesses.iter().map(|witness| {
         let left = percent_from_left(witness.begun);
         let width = witness.ended.map_or(100, percent_from_left) - left;
-        let end = witness.ended.map_or_else(|| "no response".to_owned(), |time| format!("{:.4}", seconds(time)));
+        let end =
+            witness.ended.map_or_else(|| "no response".to_owned(), |time| format!("{:.4}", seconds(time)));
         format!(
             "<div class=operation><div><code>{}</code><br><small>client {} on {}, line {}</small></div>\
              <div><div class='bar{}' style='margin-left:{left}%;width:{width}%'></div>\

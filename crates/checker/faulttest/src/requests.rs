@@ -52,7 +52,8 @@ pub(crate) fn equals(key: &[u8], value: TargetUnion) -> Compare {
 }
 
 pub(crate) fn txn(compare: Vec<Compare>, success: Vec<Request>, failure: Vec<Request>) -> TxnRequest {
-    let wrap = |all: Vec<Request>| all.into_iter().map(|operation| RequestOp { request: Some(operation) }).collect();
+    let wrap =
+        |all: Vec<Request>| all.into_iter().map(|operation| RequestOp { request: Some(operation) }).collect();
     TxnRequest { compare, success: wrap(success), failure: wrap(failure) }
 }
 

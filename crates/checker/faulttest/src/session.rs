@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::Cluster;
 use crate::nemesis::Nemesis;
-use crate::requests::{delete, prefix_end, get, list};
+use crate::requests::{delete, get, list, prefix_end};
 use crate::run::Run;
 use crate::worker::{PROCESSES, Worker};
 use crate::{Options, comparison, progress, workloads};
@@ -203,7 +203,8 @@ async fn join_clients(run: &Run, clients: &mut JoinSet<()>) {
 
 async fn remove_keys(run: &Run) {
     let prefix = &run.options.prefix;
-    if let Err(error) = run.call_any(DeleteRangeRequest { range_end: prefix_end(prefix), ..delete(prefix) }).await
+    if let Err(error) =
+        run.call_any(DeleteRangeRequest { range_end: prefix_end(prefix), ..delete(prefix) }).await
     {
         run.recorder.mark_undecided(&format!(
             "the test's keys could not be deleted ({error}); delete them with `cairn del --prefix {prefix}`"

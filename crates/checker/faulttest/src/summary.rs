@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use history_checker::{Journal, CheckedRun, Latencies, Tally, HistoryVerdict, Workload, seconds};
+use history_checker::{CheckedRun, HistoryVerdict, Journal, Latencies, Tally, Workload, seconds};
 
 use crate::schedule::Fault;
 
@@ -13,7 +13,9 @@ const SHOWN: usize = 5;
 pub(crate) fn text(checked_run: &CheckedRun) -> String {
     let CheckedRun { journal, findings, undecided_reasons, .. } = checked_run;
     let mut lines = vec![String::new()];
-    lines.extend(checked_run.workloads.iter().map(|(workload, verdict, tally)| row(*workload, *verdict, tally)));
+    lines.extend(
+        checked_run.workloads.iter().map(|(workload, verdict, tally)| row(*workload, *verdict, tally)),
+    );
     lines.push(String::new());
     let rows = latencies(checked_run);
     let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
@@ -42,8 +44,10 @@ pub(crate) fn text(checked_run: &CheckedRun) -> String {
         lines.push("Left undecided".to_owned());
     }
     lines.extend(undecided_reasons.iter().take(SHOWN).map(|reason| format!("  {reason}")));
-    lines
-        .extend((undecided_reasons.len() > SHOWN).then(|| format!("  and {} more in the report", undecided_reasons.len() - SHOWN)));
+    lines.extend(
+        (undecided_reasons.len() > SHOWN)
+            .then(|| format!("  and {} more in the report", undecided_reasons.len() - SHOWN)),
+    );
     lines.join("\n") + "\n"
 }
 
@@ -65,9 +69,10 @@ pub(crate) fn history(file: &[u8]) -> (String, HistoryVerdict) {
     };
     let model = if workload == Workload::Appends { "strict serializability" } else { "linearizability" };
     let (verdict, headline) = match findings.len() as u64 {
-        0 => {
-            (HistoryVerdict::Valid, format!("No violation in {}", counted(tally.reads + tally.writes, "operation")))
-        }
+        0 => (
+            HistoryVerdict::Valid,
+            format!("No violation in {}", counted(tally.reads + tally.writes, "operation")),
+        ),
         count => (HistoryVerdict::Violation, format!("Found {} of {model}", counted(count, "violation"))),
     };
     let mut text = format!("{}\n{headline}\n", row(workload, verdict, &tally));
@@ -219,8 +224,15 @@ fn an_ineffective_fault_is_listed_and_counts_as_no_overlap() {
 fn the_summary_says_when_only_some_members_have_equal_hashes() {
     for (agreeing, expected) in [(2, "At the end, only 2 members"), (3, "At the end, 3 members")] {
         let (findings, undecided_reasons, workloads, journal, traffic) = Default::default();
-        let mut checked_run =
-            CheckedRun { verdict: HistoryVerdict::Unknown, findings, undecided_reasons, workloads, agreeing, journal, traffic };
+        let mut checked_run = CheckedRun {
+            verdict: HistoryVerdict::Unknown,
+            findings,
+            undecided_reasons,
+            workloads,
+            agreeing,
+            journal,
+            traffic,
+        };
         checked_run.journal.servers = 3;
         assert!(facts(&checked_run).iter().any(|fact| fact.starts_with(expected)), "{expected}");
     }

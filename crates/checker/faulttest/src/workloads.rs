@@ -3,9 +3,9 @@
 mod appends;
 mod keys;
 mod leases;
+mod locks_and_elections;
 mod registers;
 pub(crate) mod set;
-mod locks_and_elections;
 mod transactions;
 mod watchers;
 

@@ -81,13 +81,16 @@ fn registers<'a>(
     let mut has_versions = None;
     let mut registers = BTreeMap::<_, Vec<_>>::new();
     for (mut operation, mut key) in operations.into_iter().zip(keys) {
-        let (mut input, mut output) = (&operation.input, if operation.is_ok() { &operation.output } else { &operation.input });
+        let (mut input, mut output) =
+            (&operation.input, if operation.is_ok() { &operation.output } else { &operation.input });
         if has_pairs {
             match (input.list(), output.list()) {
                 (Some([name, invoked]), Some([same, completed])) if name == same => {
                     (key, input, output) = (name.clone(), invoked, completed)
                 }
-                _ => return Err(operation.unsupported("expected [key value], with the key of the invocation")),
+                _ => {
+                    return Err(operation.unsupported("expected [key value], with the key of the invocation"));
+                }
             }
         }
         (operation.input, operation.output) = (input.clone(), output.clone());

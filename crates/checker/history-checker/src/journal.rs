@@ -127,7 +127,8 @@ impl Journal {
             "note" => self.notes.push(value.text()?),
             "stop" => self.stopped = time,
             "end" => {
-                self.lines = Some(Workload::ALL.map(|workload| value.take(workload.name()).unsigned().unwrap_or(0)))
+                self.lines =
+                    Some(Workload::ALL.map(|workload| value.take(workload.name()).unsigned().unwrap_or(0)))
             }
             _ => return None,
         }

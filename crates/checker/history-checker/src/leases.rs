@@ -15,11 +15,17 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
     let Elements { reads, present } = Elements::collect(operations, "grant", findings)?;
     for (key, first_seen) in present {
         let of_key = operations.iter().filter(|operation| operation.input.int() == Some(key));
-        let (revokes, extensions): (Vec<_>, Vec<_>) = of_key.partition(|operation| operation.function == "revoke");
+        let (revokes, extensions): (Vec<_>, Vec<_>) =
+            of_key.partition(|operation| operation.function == "revoke");
         let misses = reads.iter().filter(|(read, found)| first_seen.precedes(read) && !found.contains(&key));
         let miss = misses.map(|(read, _)| *read).min_by_key(|read| read.ended);
 
-        let gone = revokes.iter().copied().filter(|operation| operation.is_ok()).chain(miss).min_by_key(|operation| operation.ended);
+        let gone = revokes
+            .iter()
+            .copied()
+            .filter(|operation| operation.is_ok())
+            .chain(miss)
+            .min_by_key(|operation| operation.ended);
         if let Some(gone) = gone
             && let Some((read, _)) =
                 reads.iter().find(|(read, found)| gone.precedes(read) && found.contains(&key))
@@ -28,10 +34,15 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
                 "Key {key} was deleted when its lease expired or was revoked, but a later read found it \
                  again."
             );
-            findings.add("lease-returned", reason, vec![read.witness(), gone.witness(), first_seen.witness()]);
+            findings.add(
+                "lease-returned",
+                reason,
+                vec![read.witness(), gone.witness(), first_seen.witness()],
+            );
         }
 
-        let Some(miss) = miss.filter(|miss| !revokes.iter().any(|operation| operation.may_affect(miss))) else {
+        let Some(miss) = miss.filter(|miss| !revokes.iter().any(|operation| operation.may_affect(miss)))
+        else {
             continue;
         };
         for extension in extensions.into_iter().filter(|operation| operation.is_ok()) {
@@ -44,7 +55,11 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
                     "Key {key} was gone {:.2} s {when} its lease was {verb} for {ttl} s.",
                     lasted.abs()
                 );
-                findings.add("lease-early", reason, vec![miss.witness(), extension.witness(), first_seen.witness()]);
+                findings.add(
+                    "lease-early",
+                    reason,
+                    vec![miss.witness(), extension.witness(), first_seen.witness()],
+                );
                 break;
             }
         }

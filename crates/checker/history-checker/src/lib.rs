@@ -41,7 +41,7 @@ pub use jepsen::check_jepsen_history;
 pub use journal::{Exit, Injection, JOURNAL, Journal};
 pub use members::MEMBERS;
 pub use traffic::{Interval, Latencies, NodeTraffic, Traffic};
-pub use verdict::{CheckedRun, Tally, HistoryVerdict, check_run};
+pub use verdict::{CheckedRun, HistoryVerdict, Tally, check_run};
 pub use workload::Workload;
 
 /// One second. All times in this crate are nanoseconds since the clients started.

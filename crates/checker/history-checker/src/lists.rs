@@ -153,7 +153,10 @@ fn place(transactions: &[&Operation<'_>], all_steps: &[Steps<'_>], ranks: &[Rank
         while let Some(ready) = waiting.iter().position(|&at| unplaced.before(at, ranks).next().is_none()) {
             steps(waiting.remove(ready)).for_each(|step| _ = unplaced.0.remove(&step));
         }
-        waiting.iter().copied().find(|&at| transactions.get(begun + 1).is_none_or(|next| transactions[at].precedes(next)))
+        waiting
+            .iter()
+            .copied()
+            .find(|&at| transactions.get(begun + 1).is_none_or(|next| transactions[at].precedes(next)))
     });
     let Some(late) = late else { return Ok(()) };
     let stale = unplaced

@@ -15,7 +15,8 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
     for attempt in operations.chunk_by(|operation, next| operation.input == next.input) {
         let written = attempt[0].input.int()?;
         let succeeded = attempt.iter().filter(|operation| operation.is_ok());
-        let states: Vec<_> = succeeded.map(|operation| Some((operation, operation.output.ints()?))).collect::<Option<_>>()?;
+        let states: Vec<_> =
+            succeeded.map(|operation| Some((operation, operation.output.ints()?))).collect::<Option<_>>()?;
         agreeing = 0;
         for (operation, state) in &states {
             let revision = *state.first()?;
@@ -33,12 +34,16 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
                 } else {
                     format!("has that write at revision {revision}")
                 };
-                let reason =
-                    format!("The last write was acknowledged at revision {written}, but {} {has}.", operation.node);
+                let reason = format!(
+                    "The last write was acknowledged at revision {written}, but {} {has}.",
+                    operation.node
+                );
                 findings.add("members-differ", reason, witnesses);
             } else if let Some((other, _)) = different.first().filter(|_| same.len() <= different.len()) {
-                let reason =
-                    format!("{} and {} have different hashes at revision {revision}.", operation.node, other.node);
+                let reason = format!(
+                    "{} and {} have different hashes at revision {revision}.",
+                    operation.node, other.node
+                );
                 findings.add("members-differ", reason, witnesses);
             }
         }

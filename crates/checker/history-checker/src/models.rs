@@ -81,9 +81,11 @@ impl Call<'_> {
 
 /// Checks one round of a workload. Returns `None` if an operation is malformed.
 pub(crate) fn check(workload: Workload, operations: &[Operation<'_>], findings: &mut Findings) -> Option<()> {
-    let relevant =
-        operations.iter().filter(|operation| operation.outcome != Outcome::Failed && operation.function != "observe");
-    let mut calls: Vec<Call<'_>> = relevant.map(|operation| compile(workload, operation)).collect::<Option<_>>()?;
+    let relevant = operations
+        .iter()
+        .filter(|operation| operation.outcome != Outcome::Failed && operation.function != "observe");
+    let mut calls: Vec<Call<'_>> =
+        relevant.map(|operation| compile(workload, operation)).collect::<Option<_>>()?;
     // A write with an unknown outcome is dropped if no operation observed its value: it explains nothing, but doubles the search. Writes to a versioned register stay, because the version counts them all.
     let observed: HashSet<_> = calls.iter().flat_map(Call::observed).collect();
     calls.retain(|call| {
@@ -91,10 +93,13 @@ pub(crate) fn check(workload: Workload, operations: &[Operation<'_>], findings: 
             || (call.operation.has_version() && call.operation.is_write())
             || call.written().any(|value| observed.contains(&value))
     });
-    let acknowledged_versions = calls.iter().filter(|call| call.operation.is_write()).filter_map(Call::version).collect();
+    let acknowledged_versions =
+        calls.iter().filter(|call| call.operation.is_write()).filter_map(Call::version).collect();
     let highest_version = calls.iter().filter_map(Call::version).max().unwrap_or(0);
-    let Err(error) = search(&Calls { all: &calls, acknowledged_versions, highest_version }, MAX_STEPS + STEPS_PER_CALL * calls.len())
-    else {
+    let Err(error) = search(
+        &Calls { all: &calls, acknowledged_versions, highest_version },
+        MAX_STEPS + STEPS_PER_CALL * calls.len(),
+    ) else {
         return Some(());
     };
     let explain = match workload {
@@ -200,7 +205,8 @@ impl Model for Calls<'_> {
                 Step::Release(token) if token == state[TOKEN] => state[RELEASED] = token,
                 Step::Count(writes, known) => {
                     let version = state[VERSION].max(0) + writes;
-                    let is_gap = version <= self.highest_version && !self.acknowledged_versions.contains(&version);
+                    let is_gap =
+                        version <= self.highest_version && !self.acknowledged_versions.contains(&version);
                     if !known.map_or(is_gap, |known| known == version) {
                         return vec![];
                     }

@@ -20,7 +20,9 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
         }
     }
     let mut last_observed = HashMap::new();
-    for operation in operations.iter().filter(|operation| operation.function == "observe" && operation.is_ok()) {
+    for operation in
+        operations.iter().filter(|operation| operation.function == "observe" && operation.is_ok())
+    {
         for pair in operation.output.list()? {
             let [token, value] = pair.tuple()?;
             let saw = format!("Client {} observed the value {value} of leader {token}", operation.process);
@@ -31,7 +33,8 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
                     vec![operation.witness()],
                 );
             }
-            if let Some((before, earlier)) = last_observed.insert(operation.process, ((token, value), operation))
+            if let Some((before, earlier)) =
+                last_observed.insert(operation.process, ((token, value), operation))
                 && before > (token, value)
             {
                 let reason = format!("{saw} after the later value {} of leader {}.", before.1, before.0);

@@ -22,11 +22,14 @@ impl<'a> Elements<'a> {
         findings: &mut Findings,
     ) -> Option<Self> {
         let adds = operations.iter().filter(|operation| operation.function == add);
-        let adds: BTreeMap<_, _> = adds.map(|operation| Some((operation.input.int()?, operation))).collect::<Option<_>>()?;
+        let adds: BTreeMap<_, _> =
+            adds.map(|operation| Some((operation.input.int()?, operation))).collect::<Option<_>>()?;
         let mut present = adds.clone();
         present.retain(|_, add| add.is_ok());
         let mut reads = Vec::new();
-        for read in operations.iter().filter(|operation| operation.is_ok() && operation.function.ends_with("read")) {
+        for read in
+            operations.iter().filter(|operation| operation.is_ok() && operation.function.ends_with("read"))
+        {
             let found = BTreeSet::from_iter(read.output.ints()?);
             for &element in &found {
                 let add = adds.get(&element).copied();
@@ -54,8 +57,9 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
     for (element, first) in present {
         let missed = reads.iter().find(|(read, found)| first.precedes(read) && !found.contains(&element));
         let Some((read, _)) = missed else { continue };
-        let is_lost =
-            reads.iter().any(|(operation, found)| operation.function == "final-read" && !found.contains(&element));
+        let is_lost = reads
+            .iter()
+            .any(|(operation, found)| operation.function == "final-read" && !found.contains(&element));
         let (rule, end) =
             if is_lost { ("lost-write", ", and the final read lacks it") } else { ("stale-set", "") };
         let reason = format!(

@@ -5,8 +5,8 @@ use linearizability::search::SearchError;
 use crate::edn::{Value, string};
 use crate::findings::Findings;
 use crate::{
-    JOURNAL, MEMBERS, SECOND, Tally, Traffic, HistoryVerdict, Workload, history, check_run, check_jepsen_history, members,
-    verdict,
+    HistoryVerdict, JOURNAL, MEMBERS, SECOND, Tally, Traffic, Workload, check_jepsen_history, check_run,
+    history, members, verdict,
 };
 
 /// A history from operations such as `read nil > 1 @7`, which returned 1 with the revision 7. `?` is an unknown outcome,
@@ -242,7 +242,11 @@ fn a_run_with_too_little_evidence_is_undecided() {
         let checked_run = check_run(directory.path(), None).unwrap();
         let expected = if reason.is_empty() { HistoryVerdict::Valid } else { HistoryVerdict::Unknown };
         assert_eq!(checked_run.verdict, expected, "{new}: {:?}", checked_run.undecided_reasons);
-        assert!(checked_run.undecided_reasons.concat().contains(reason), "{new}: {:?}", checked_run.undecided_reasons);
+        assert!(
+            checked_run.undecided_reasons.concat().contains(reason),
+            "{new}: {:?}",
+            checked_run.undecided_reasons
+        );
     }
     let mut findings = Findings::default();
     findings.add_search(SearchError::OutOfSteps(1), &[]);

@@ -31,9 +31,12 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
             );
             findings.add("revision-decreased", reason, vec![later.witness(), transaction.witness()]);
         }
-        latest_begun = latest_begun.filter(|(_, other)| other.begun > transaction.begun).or(Some((revision, transaction)));
+        latest_begun = latest_begun
+            .filter(|(_, other)| other.begun > transaction.begun)
+            .or(Some((revision, transaction)));
         if transaction.is_write()
-            && let Some((_, other)) = last_write.replace((revision, transaction)).filter(|(at, _)| *at == revision)
+            && let Some((_, other)) =
+                last_write.replace((revision, transaction)).filter(|(at, _)| *at == revision)
         {
             let reason = format!("Two transactions wrote revision {revision}.");
             findings.add("diverged", reason, vec![transaction.witness(), other.witness()]);
@@ -66,7 +69,8 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
 /// The transactions that are known to have taken effect, by revision. The writer of a revision precedes its readers.
 fn order<'a>(operations: &'a [Operation<'a>]) -> Option<Vec<(i64, &'a Operation<'a>, Steps)>> {
     let transactions = operations.iter().filter(|transaction| transaction.outcome != Outcome::Failed);
-    let transactions: Vec<_> = transactions.map(|transaction| Some((transaction, steps(transaction)?))).collect::<Option<_>>()?;
+    let transactions: Vec<_> =
+        transactions.map(|transaction| Some((transaction, steps(transaction)?))).collect::<Option<_>>()?;
     let mut seen = HashMap::new();
     for &(key, step) in transactions.iter().flat_map(|(_, steps)| steps) {
         if let Step::Read(Some([value, revision])) = step {
@@ -79,7 +83,8 @@ fn order<'a>(operations: &'a [Operation<'a>]) -> Option<Vec<(i64, &'a Operation<
             Step::Write(value) => seen.get(&(key, value)).copied(),
             Step::Read(_) => None,
         };
-        let revision = if transaction.is_ok() { Some(transaction.revision?) } else { steps.iter().find_map(seen_at) };
+        let revision =
+            if transaction.is_ok() { Some(transaction.revision?) } else { steps.iter().find_map(seen_at) };
         order.extend(revision.map(|revision| (revision, transaction, steps)));
     }
     order.sort_by_key(|(revision, transaction, _)| (*revision, !transaction.is_write(), transaction.begun));

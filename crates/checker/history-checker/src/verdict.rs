@@ -113,7 +113,8 @@ pub fn check_run(directory: &Path, chosen: Option<&[Workload]>) -> Result<Checke
     if journal.workloads.is_empty() {
         return Err(format!("{} has no recorded run", directory.display()));
     }
-    let mut findings = Findings { undecided_reasons: journal.undecided_reasons.clone(), ..Findings::default() };
+    let mut findings =
+        Findings { undecided_reasons: journal.undecided_reasons.clone(), ..Findings::default() };
     let mut traffic = Traffic::default();
     traffic.nodes.extend(journal.nodes.iter().map(|name| (name.clone(), NodeTraffic::default())));
     let mut workloads = Vec::new();
@@ -133,16 +134,23 @@ pub fn check_run(directory: &Path, chosen: Option<&[Workload]>) -> Result<Checke
         } else if let Some(shortage) = tally.shortage(workload) {
             findings.mark_undecided(&shortage);
         } else if tally.unread > 0 {
-            findings.mark_undecided("the final read of all keys did not succeed, so lost writes could go undetected");
+            findings.mark_undecided(
+                "the final read of all keys did not succeed, so lost writes could go undetected",
+            );
         }
-        let verdict = HistoryVerdict::of(findings.count() > violations, findings.undecided_reasons.len() > reasons_before);
+        let verdict = HistoryVerdict::of(
+            findings.count() > violations,
+            findings.undecided_reasons.len() > reasons_before,
+        );
         workloads.push((workload, verdict, tally));
     }
     let mut agreeing = 0;
     if directory.join(MEMBERS).metadata().is_ok_and(|file| file.len() > 0) {
         agreeing = check_file(directory, MEMBERS, &mut findings, members::check).unwrap_or(0);
     } else {
-        findings.undecided_reasons.push(format!("the members were not compared: {MEMBERS} is missing or empty"));
+        findings
+            .undecided_reasons
+            .push(format!("the members were not compared: {MEMBERS} is missing or empty"));
     }
     if journal.stopped == 0 {
         journal.stopped = traffic.last_write();
@@ -162,7 +170,8 @@ pub fn check_run(directory: &Path, chosen: Option<&[Workload]>) -> Result<Checke
 fn run_wide_undecided_reasons(journal: &Journal, traffic: &Traffic, agreeing: usize) -> Vec<String> {
     let mut undecided_reasons = Vec::new();
     if journal.lines.is_none() {
-        undecided_reasons.push(format!("the recording is incomplete: {JOURNAL} lacks its beginning or its end"));
+        undecided_reasons
+            .push(format!("the recording is incomplete: {JOURNAL} lacks its beginning or its end"));
     }
     if !journal.exits.is_empty() {
         undecided_reasons.push("a server exited unexpectedly; see its server log".to_owned());

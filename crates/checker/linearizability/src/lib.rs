@@ -160,7 +160,7 @@ enum Outcome {
 struct Operation {
     begun: u64,
     request: Request,
-outcome: Outcome,
+    outcome: Outcome,
 }
 
 /// The requests and responses of all clients.
@@ -296,7 +296,11 @@ impl History {
     /// As [`History::check`]. Requests are numbered from 0, in the order of [`History::begin`].
     pub fn find_order(&self, max_steps: usize) -> Result<Figures, SearchError> {
         let mut figures = Figures {
-            completed: self.operations.iter().filter(|operation| matches!(operation.outcome, Outcome::Completed { .. })).count(),
+            completed: self
+                .operations
+                .iter()
+                .filter(|operation| matches!(operation.outcome, Outcome::Completed { .. }))
+                .count(),
             unknown: self.operations.iter().filter(|operation| operation.outcome == Outcome::Unknown).count(),
             ..Figures::default()
         };
@@ -313,7 +317,8 @@ impl History {
             Outcome::Completed { at, response } => Some((*at, response)),
             _ => None,
         };
-        let mut by_end: Vec<usize> = (0..self.operations.len()).filter(|&id| completion(id).is_some()).collect();
+        let mut by_end: Vec<usize> =
+            (0..self.operations.len()).filter(|&id| completion(id).is_some()).collect();
         let mut by_begin = by_end.clone();
         by_end.sort_by_key(|&id| completion(id).map(|(at, _)| at));
         by_begin.sort_by_key(|&id| self.operations[id].begun);
@@ -321,8 +326,8 @@ impl History {
         let mut highest: Option<(i64, usize)> = None;
         let mut written: HashMap<i64, usize> = HashMap::new();
         for id in by_begin {
-            while let Some(before) =
-                ended.next_if(|&other| completion(other).is_some_and(|(at, _)| at < self.operations[id].begun))
+            while let Some(before) = ended
+                .next_if(|&other| completion(other).is_some_and(|(at, _)| at < self.operations[id].begun))
             {
                 if let Some((_, response)) = completion(before)
                     && highest.is_none_or(|(revision, _)| response.revision > revision)

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 
 use super::search::{Model, Span};
-use super::{Body, Compare, Outcome, History, KeyValue, Order, Request, RequestId, Target};
+use super::{Body, Compare, History, KeyValue, Order, Outcome, Request, RequestId, Target};
 
 /// The revision of a write. If the write got no response and was never seen, only a lower bound is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -218,7 +218,13 @@ impl Part {
 }
 
 /// Runs one operation, whose writes get the revision `at`. Calls `emit` with each resulting state that agrees with the response, and with whether the operation wrote something.
-fn run(state: State, op: &Op, response: Option<&ModelResponse>, at: Revision, emit: &mut dyn FnMut(State, bool)) {
+fn run(
+    state: State,
+    op: &Op,
+    response: Option<&ModelResponse>,
+    at: Revision,
+    emit: &mut dyn FnMut(State, bool),
+) {
     let (mut state, mut wrote) = (state, false);
     match (op, response) {
         (Op::Txn { compare, success, failure }, response) => {
@@ -439,7 +445,8 @@ pub(super) fn parts(history: &History) -> Vec<Part> {
         keys.iter().for_each(|key| changed(key, revision));
     }
     let completed_writes = parts.values().flatten().filter(|call| call.response.as_ref().is_some_and(wrote));
-    let known_revisions = history.seen.values().copied().chain(completed_writes.filter_map(|call| call.revision));
+    let known_revisions =
+        history.seen.values().copied().chain(completed_writes.filter_map(|call| call.revision));
     let known_revisions = Rc::new(known_revisions.collect::<BTreeSet<i64>>());
     let mut list = Vec::new();
     for (root, calls) in parts {
@@ -575,7 +582,9 @@ fn renumber_response(response: &mut ModelResponse, numbers: &HashMap<u32, u32>) 
         ModelResponse::Range(all) | ModelResponse::Delete(_, Some(all)) => all.iter_mut().for_each(renumber),
         ModelResponse::Put(Some(Some(previous))) => renumber(previous),
         ModelResponse::Put(_) | ModelResponse::Delete(..) => {}
-        ModelResponse::Txn(_, all) => all.iter_mut().for_each(|response| renumber_response(response, numbers)),
+        ModelResponse::Txn(_, all) => {
+            all.iter_mut().for_each(|response| renumber_response(response, numbers))
+        }
     }
 }
 
@@ -709,12 +718,15 @@ impl Compiler<'_> {
     fn response(&mut self, body: &Body) -> ModelResponse {
         match body {
             Body::Range(all) => ModelResponse::Range(all.iter().map(|kv| self.seen(kv)).collect()),
-            Body::Put { previous } => {
-                ModelResponse::Put(previous.as_ref().map(|previous| previous.as_ref().map(|kv| self.seen(kv))))
-            }
+            Body::Put { previous } => ModelResponse::Put(
+                previous.as_ref().map(|previous| previous.as_ref().map(|kv| self.seen(kv))),
+            ),
             Body::Delete { deleted, previous } => {
                 let previous = previous.as_ref();
-                ModelResponse::Delete(*deleted, previous.map(|all| all.iter().map(|kv| self.seen(kv)).collect()))
+                ModelResponse::Delete(
+                    *deleted,
+                    previous.map(|all| all.iter().map(|kv| self.seen(kv)).collect()),
+                )
             }
             Body::Txn { succeeded, bodies } => {
                 ModelResponse::Txn(*succeeded, bodies.iter().map(|body| self.response(body)).collect())

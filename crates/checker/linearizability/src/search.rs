@@ -236,8 +236,9 @@ impl<M: Model> Search<'_, M> {
             Some((word, bit)) => self.unknown_placed[word] &= !bit,
             None => self.marks ^= mark(call),
         }
-        if let Ok(at) =
-            self.completed.binary_search_by_key(&(self.calls[call].begun, call), |&i| (self.calls[i].begun, i))
+        if let Ok(at) = self
+            .completed
+            .binary_search_by_key(&(self.calls[call].begun, call), |&i| (self.calls[i].begun, i))
         {
             self.first = self.first.min(at);
         }

@@ -197,7 +197,9 @@ fn sequential_histories_pass_and_a_forged_response_fails() {
             continue;
         }
         let forged = reads[random.below(reads.len() as u64) as usize];
-        let Outcome::Completed { response, .. } = &mut history.operations[forged].outcome else { unreachable!() };
+        let Outcome::Completed { response, .. } = &mut history.operations[forged].outcome else {
+            unreachable!()
+        };
         let Body::Range(there) = &mut response.body else { unreachable!() };
         let old =
             values.iter().find(|old| old.key == there[0].key && old.mod_revision < there[0].mod_revision);

@@ -99,7 +99,11 @@ impl State {
             // A caller that has not sent its id could be any member, so every fault on the owner's links applies to it.
             near == owner && caller.is_none_or(|caller| far == caller)
         };
-        self.links.iter().find(|(direction, _)| concerns(direction)).map(|(_, link)| *link).unwrap_or_default()
+        self.links
+            .iter()
+            .find(|(direction, _)| concerns(direction))
+            .map(|(_, link)| *link)
+            .unwrap_or_default()
     }
 }
 
@@ -206,7 +210,9 @@ async fn forward(caller: TcpStream, target: u16, owner: usize, state: watch::Rec
 /// Waits until the link between the owner and the caller is refused, in either direction.
 async fn wait_until_refused(owner: usize, caller_id: &OnceLock<u64>, mut state: watch::Receiver<State>) {
     let refused = |state: &State| {
-        [true, false].map(|inward| state.between(owner, caller_id.get().copied(), inward)).contains(&Link::Refused)
+        [true, false]
+            .map(|inward| state.between(owner, caller_id.get().copied(), inward))
+            .contains(&Link::Refused)
     };
     // An error means that the links were dropped.
     if let Ok(state) = state.wait_for(refused).await {
@@ -293,8 +299,11 @@ impl Pump {
     /// Waits until the link lets bytes pass. Returns false if the link is refused, or if the [`Links`] were dropped.
     async fn may_pass(&mut self) -> bool {
         loop {
-            let link =
-                self.state.borrow_and_update().between(self.owner, self.caller_id.get().copied(), self.inward);
+            let link = self.state.borrow_and_update().between(
+                self.owner,
+                self.caller_id.get().copied(),
+                self.inward,
+            );
             if link != Link::Open {
                 self.state.borrow().obstructions.fetch_add(1, Ordering::Relaxed);
             }

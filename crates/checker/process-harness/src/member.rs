@@ -102,7 +102,13 @@ pub fn member_flags(name: &str, data: &Path, client: &str, peer: &str, initial_c
 }
 
 /// `clients` and `peers` each have the URLs to listen on, and those to advertise.
-fn usual_flags(name: &str, data: &Path, clients: [&str; 2], peers: [&str; 2], initial_cluster: &str) -> Vec<String> {
+fn usual_flags(
+    name: &str,
+    data: &Path,
+    clients: [&str; 2],
+    peers: [&str; 2],
+    initial_cluster: &str,
+) -> Vec<String> {
     let data = data.display().to_string();
     let flags = [
         ("name", name),

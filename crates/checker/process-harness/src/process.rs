@@ -41,7 +41,8 @@ impl Launch {
     /// Wraps the command in a program such as `taskset`, which sets something up and then executes the rest of its arguments.
     pub fn through(self, wrapper: &str, arguments: &[&str]) -> Self {
         let wrapper_arguments = arguments.iter().map(|&argument| argument.to_owned());
-        let arguments = wrapper_arguments.chain([self.program.display().to_string()]).chain(self.arguments).collect();
+        let arguments =
+            wrapper_arguments.chain([self.program.display().to_string()]).chain(self.arguments).collect();
         Self { program: wrapper.into(), arguments, ..self }
     }
 
@@ -65,7 +66,8 @@ impl Launch {
         }
         command.args(&self.arguments).envs(self.environment.iter().cloned());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log.try_clone()?);
-        let child = spawn_from_lasting_thread(command).with_context(|| format!("starting {}", self.program.display()))?;
+        let child = spawn_from_lasting_thread(command)
+            .with_context(|| format!("starting {}", self.program.display()))?;
         Ok(Process { child, log, log_start, keeps_log: self.log.is_some() })
     }
 }

@@ -13,7 +13,7 @@ pub(crate) mod password;
 pub mod progress;
 pub mod scratch;
 pub(crate) mod selectors;
-pub(crate) mod table;
 pub(crate) mod shell;
 pub(crate) mod signals;
+pub(crate) mod table;
 pub(crate) mod terminal;

@@ -5,7 +5,7 @@
 use go_compat::command::{arguments, find, help, known, nearest_flag, usage};
 use go_compat::flags::{FlagError, Flags};
 
-use crate::base::command::{Call, Command, Run, group, inherited, is_etcdctl_alias, is_client, names};
+use crate::base::command::{Call, Command, Run, group, inherited, is_client, is_etcdctl_alias, names};
 use crate::base::failure::{self, ERROR, Failure};
 use crate::base::flags::GLOBAL;
 use crate::base::{output, selectors};

@@ -14,10 +14,10 @@ mod fitness;
 mod model;
 mod observe;
 mod plan;
+mod real_world;
 mod refusals;
 mod run;
 mod sealed;
-mod real_world;
 mod ssh;
 
 use std::collections::BTreeMap;
@@ -36,9 +36,9 @@ use crate::quoted;
 use cluster::Cluster;
 use facts::{Goal, Hosts};
 use plan::Plan;
+use real_world::RealWorld;
 use run::{UNFINISHED, World as _};
 use sealed::Seal;
-use real_world::RealWorld;
 use ssh::Session;
 
 /// `cairn apply`.
@@ -271,7 +271,9 @@ fn connect(call: &Call, real_world: &mut RealWorld) -> Result<(), String> {
 fn print(real_world: &mut RealWorld, plan: &Plan) {
     if !plan.steps.is_empty() {
         real_world.report("Plan:");
-        (1..).zip(&plan.steps).for_each(|(number, step)| real_world.report(&format!("{number:3}. {}", step.text)));
+        (1..)
+            .zip(&plan.steps)
+            .for_each(|(number, step)| real_world.report(&format!("{number:3}. {}", step.text)));
         plan.left_out.values().for_each(|why| real_world.report(&format!("Left out of the plan: {why}.")));
     }
     plan.notes.iter().for_each(|note| real_world.report(&format!("Note: {note}.")));

@@ -188,8 +188,9 @@ mod tests {
             let text = String::from_iter((0..random.below(9)).map(|_| random.pick(&pieces)));
             assert_eq!(variables(&corrected(&line("A", &text)).unwrap())["A"], text);
             if let Ok(once) = corrected(&text) {
-                let intended_value =
-                    assignments(&text).into_iter().map(|one| (one.name.clone(), one.intended_value().unwrap()));
+                let intended_value = assignments(&text)
+                    .into_iter()
+                    .map(|one| (one.name.clone(), one.intended_value().unwrap()));
                 assert_eq!(variables(&once), intended_value.collect(), "{text:?}");
                 assert_eq!(corrected(&once).unwrap(), once, "{text:?}");
             }

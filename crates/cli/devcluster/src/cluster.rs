@@ -125,7 +125,8 @@ impl Cluster {
             )));
         }
         node.start(self.directory.path(), &initial_cluster)?;
-        if let Some(process) = node.process.as_ref().filter(|_| initial_cluster.len() > 1 || !is_first_start) {
+        if let Some(process) = node.process.as_ref().filter(|_| initial_cluster.len() > 1 || !is_first_start)
+        {
             let member = process.handle.member();
             let committed = member.raft_status().hard_state.commit.0;
             poll_until(|| member.raft().applied() >= committed).await;

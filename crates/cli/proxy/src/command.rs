@@ -211,7 +211,9 @@ pub fn read(program: &str, line: &[String]) -> ParsedCommand {
     }
     match (command.read)(&flags) {
         Ok(proxy) => ParsedCommand::Serve(proxy, others),
-        Err(message) => ParsedCommand::Stop { stdout: String::new(), stderr: format!("{message}\n"), code: 1 },
+        Err(message) => {
+            ParsedCommand::Stop { stdout: String::new(), stderr: format!("{message}\n"), code: 1 }
+        }
     }
 }
 

@@ -41,7 +41,8 @@ impl Discovery {
         if domain.is_empty() {
             return Ok(Vec::new());
         }
-        let found = client_endpoints(resolver, domain, &self.name).await.map_err(|error| error.to_string())?;
+        let found =
+            client_endpoints(resolver, domain, &self.name).await.map_err(|error| error.to_string())?;
         let endpoints: Vec<&str> = found.iter().map(|endpoint| endpoint.url.as_str()).collect();
         tracing::info!("srv-server" = domain, ?endpoints, "discovered cluster from SRV");
         if self.insecure {

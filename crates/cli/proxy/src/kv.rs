@@ -31,14 +31,20 @@ impl Ranges {
     ///
     /// # Errors
     /// The cluster returns an error, or no member has reached the newest revision that the proxy has seen.
-    pub(crate) async fn range(&self, metadata: &MetadataMap, encoded_request: Bytes) -> Result<Bytes, Status> {
+    pub(crate) async fn range(
+        &self,
+        metadata: &MetadataMap,
+        encoded_request: Bytes,
+    ) -> Result<Bytes, Status> {
         let request: RangeRequest = decode(encoded_request.clone())?;
         if !request.serializable {
             return self.upstream.forward_with_keys::<RangeRequest>(metadata, encoded_request).await;
         }
         let may_cache =
             !has_credentials(metadata) && !metadata.contains_key(api::tenants::KEPT_HISTORY_HEADER);
-        if let Some(response) = self.cache.get(&encoded_request, self.upstream.seen.revision()).filter(|_| may_cache) {
+        if let Some(response) =
+            self.cache.get(&encoded_request, self.upstream.seen.revision()).filter(|_| may_cache)
+        {
             self.metrics.cache_hits.inc();
             return Ok(response);
         }
@@ -53,10 +59,15 @@ impl Ranges {
     }
 
     /// Forwards a serializable range. With `in_order`, retries while the responding member is behind an earlier response.
-    async fn forward_serializable(&self, metadata: &MetadataMap, encoded_request: &Bytes) -> Result<Bytes, Status> {
+    async fn forward_serializable(
+        &self,
+        metadata: &MetadataMap,
+        encoded_request: &Bytes,
+    ) -> Result<Bytes, Status> {
         let newest = if self.in_order { self.upstream.seen.revision() } else { 0 };
         for _ in 0..=ROUNDS * self.upstream.client.endpoints().len() {
-            let response = self.upstream.forward_with_keys::<RangeRequest>(metadata, encoded_request.clone()).await?;
+            let response =
+                self.upstream.forward_with_keys::<RangeRequest>(metadata, encoded_request.clone()).await?;
             if header_of(&response).revision >= newest {
                 return Ok(response);
             }

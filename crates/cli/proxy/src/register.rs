@@ -88,7 +88,8 @@ impl Registry {
         let request = RangeRequest { key, range_end, serializable: true, ..RangeRequest::default() };
         let encoded_request = request.encode_to_vec().into();
         let response = self.upstream.forward_with_keys::<RangeRequest>(metadata, encoded_request).await;
-        let found = response.ok().and_then(|response| RangeResponse::decode(response).ok()).unwrap_or_default();
+        let found =
+            response.ok().and_then(|response| RangeResponse::decode(response).ok()).unwrap_or_default();
         found.kvs.iter().filter_map(|pair| read(&pair.value)).collect()
     }
 

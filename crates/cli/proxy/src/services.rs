@@ -161,7 +161,12 @@ impl Services {
     }
 
     /// Serves a unary call.
-    async fn serve_unary(&self, method: Method, metadata: &MetadataMap, request: Bytes) -> Result<Bytes, Status> {
+    async fn serve_unary(
+        &self,
+        method: Method,
+        metadata: &MetadataMap,
+        request: Bytes,
+    ) -> Result<Bytes, Status> {
         let Inner { upstream, ranges, members, .. } = &*self.0;
         match method {
             Method::Range => ranges.range(metadata, request).await,
@@ -173,9 +178,13 @@ impl Services {
                 upstream.namespace.response::<LeaseTimeToLiveResponse>(response)
             }
             Method::MemberList => members.list(metadata, request).await,
-            Method::Lock => self.until_stop(upstream.forward_with_keys::<LockRequest>(metadata, request)).await,
+            Method::Lock => {
+                self.until_stop(upstream.forward_with_keys::<LockRequest>(metadata, request)).await
+            }
             Method::Unlock => upstream.forward_with_keys::<UnlockRequest>(metadata, request).await,
-            Method::Campaign => self.until_stop(upstream.forward_with_keys::<CampaignRequest>(metadata, request)).await,
+            Method::Campaign => {
+                self.until_stop(upstream.forward_with_keys::<CampaignRequest>(metadata, request)).await
+            }
             Method::Proclaim => upstream.forward_with_keys::<ProclaimRequest>(metadata, request).await,
             Method::Leader => upstream.forward_with_keys::<LeaderRequest>(metadata, request).await,
             Method::Resign => upstream.forward_with_keys::<ResignRequest>(metadata, request).await,
@@ -245,7 +254,10 @@ impl Services {
         }
     }
 
-    async fn until_stop(&self, response: impl Future<Output = Result<Bytes, Status>>) -> Result<Bytes, Status> {
+    async fn until_stop(
+        &self,
+        response: impl Future<Output = Result<Bytes, Status>>,
+    ) -> Result<Bytes, Status> {
         tokio::select! {
             biased;
             response = response => response,

@@ -10,7 +10,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use tonic::metadata::MetadataMap;
 use tonic::{Status, Streaming};
 
-use crate::namespace::{RequestWithKeys, Namespace, ResponseWithKeys};
+use crate::namespace::{Namespace, RequestWithKeys, ResponseWithKeys};
 use crate::seen::{Seen, header_of};
 
 /// A stream of encoded messages, in either direction of a call.
@@ -88,7 +88,12 @@ impl Upstream {
     }
 
     /// Forwards a bidirectional stream. The forwarded requests end when the client's stream ends or fails.
-    pub(crate) fn forward_bidirectional(&self, method: Method, metadata: MetadataMap, requests: MessageStream) -> MessageStream {
+    pub(crate) fn forward_bidirectional(
+        &self,
+        method: Method,
+        metadata: MetadataMap,
+        requests: MessageStream,
+    ) -> MessageStream {
         let client = self.nearest();
         let requests = requests.take_while(|request| std::future::ready(request.is_ok()));
         let requests = requests.filter_map(|request| std::future::ready(request.ok())).boxed();

@@ -173,7 +173,9 @@ impl Flag {
     pub fn parse(&self, text: &str) -> Result<Value, String> {
         let bytes = go_compat::size::of_flag(self.name, text).map(|bytes| bytes.to_string());
         self.kind.parse(bytes.as_deref().unwrap_or(text)).map_err(|message| match (self.kind, self.section) {
-            (Kind::Duration, table::NOT_IN_ETCD) => format!("{message}: use a duration such as 30s, 1h30m or 48h"),
+            (Kind::Duration, table::NOT_IN_ETCD) => {
+                format!("{message}: use a duration such as 30s, 1h30m or 48h")
+            }
             _ => message,
         })
     }

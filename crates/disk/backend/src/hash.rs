@@ -1,9 +1,9 @@
 //! The checksums of rows and of the whole store, as etcd computes them.
 
+use crate::Backend;
 use crate::error::{Error, failed};
 use crate::tables::{CONSISTENT_INDEX, RowKey, STORAGE_VERSION, Stored, TERM, Table, decode_row};
 use crate::view::{Durable, RowReader};
-use crate::Backend;
 use redb::ReadableTable;
 
 /// How a hash treats values that are stored apart from their rows. Both ways give the same hash.

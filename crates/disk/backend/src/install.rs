@@ -185,8 +185,10 @@ impl Backend {
             .path
             .clone()
             .ok_or_else(|| Error::Storage("the database is not stored in a file".into()))?;
-        let new =
-            NewState { at: Consistent::default(), ..NewState::open(file, index, self.shared.options.cache_bytes)? };
+        let new = NewState {
+            at: Consistent::default(),
+            ..NewState::open(file, index, self.shared.options.cache_bytes)?
+        };
         let switch = Switch::Rename { from: file.to_owned(), to, number: 0 };
         let mut incoming = Incoming { new, switch, temporary: Temporary(Some(file.to_owned())) };
         incoming.amend(&Vec::from_iter(position(&Consistent::default())))?;

@@ -11,8 +11,8 @@ use crate::pace::Disk;
 use crate::page::{Damage, HEADER, Header, MAGIC, PAGE};
 use crate::scrub::read_entry;
 use crate::tables::{
-    COMPRESSED_FORMAT, CONF_STATE, CONSISTENT_INDEX, Consistent, FORMAT, LIVE_BYTES, OWN, SAVED_BYTES,
-    OLD_FORMAT_ROWS, TERM, Table, WHOLE_ROWS_FORMAT,
+    COMPRESSED_FORMAT, CONF_STATE, CONSISTENT_INDEX, Consistent, FORMAT, LIVE_BYTES, OLD_FORMAT_ROWS, OWN,
+    SAVED_BYTES, TERM, Table, WHOLE_ROWS_FORMAT,
 };
 use bytes::Bytes;
 use platform::{CachedFile, SpaceGuard};

@@ -31,10 +31,10 @@ fn write(store: &Backend, mains: std::ops::RangeInclusive<i64>) {
 fn calls_per_value(disk: &MemoryDisk, view: &View, mains: &[i64], others: usize) -> f64 {
     let before = disk.calls();
     let found = view.read_each(&keys(mains), others, |at, found| {
-    let mut record = vec![0; found.length()];
-    found.read_into(&mut record)?;
-    assert!(record == record_at(mains[at]));
-    Ok(())
+        let mut record = vec![0; found.length()];
+        found.read_into(&mut record)?;
+        assert!(record == record_at(mains[at]));
+        Ok(())
     });
     assert_eq!(found, Ok(mains.len()));
     (disk.calls() - before) as f64 / mains.len() as f64

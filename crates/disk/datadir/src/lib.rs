@@ -28,10 +28,10 @@
 //! - `planted::is` enables a deliberate bug, in test builds only.
 
 mod contents;
+mod db_hard_link;
 mod file_system;
 mod replacement;
 mod restore;
-mod db_hard_link;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -45,15 +45,15 @@ use backend::{Backend, LogPosition};
 use wal::{Disk, Guard};
 
 pub use contents::{Contents, Data, Listing, Presence};
+pub use db_hard_link::DbHardLink;
 pub use file_system::{FileSystem, Kind, LargeFile, Local, ReadSeek};
 pub use replacement::{Kept, Replacement, Staged};
 pub use restore::{Restoring, Workspace};
-pub use db_hard_link::DbHardLink;
 pub use state::files::{Fact, Unreadable};
 pub use state::origin::{BackupId, Failover, Origin, Parent};
 pub use state::permissions::{Action, Condition, Denied, Explanation};
 pub use state::repair::{LastRepair, RepairRecord, RepairStage};
-pub use state::replica::{CatchUp, LearnedPeers, ReplicaRecord, ReplicaStage, CompetingReplica, SourceRole};
+pub use state::replica::{CatchUp, CompetingReplica, LearnedPeers, ReplicaRecord, ReplicaStage, SourceRole};
 pub use state::{
     Addresses, Deployment, DirectoryIds, Distrust, HeldRestore, Identity, MemberState, Operations, Outdated,
     Peers, Raise, Role, RoleKind, Standbys,

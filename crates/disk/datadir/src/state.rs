@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use self::files::Unreadable;
 use self::origin::{Origin, Parent};
 use self::repair::RepairRecord;
-use self::replica::{ReplicaRecord, ReplicaStage, CompetingReplica};
+use self::replica::{CompetingReplica, ReplicaRecord, ReplicaStage};
 
 /// Everything that a data directory records besides its database and its WAL. The default is that of an empty directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -252,7 +252,11 @@ impl MemberState {
                 Distrust::default()
             },
             operations: Operations::default(),
-            peers: Peers { has_met_etcd: self.peers.has_met_etcd, standbys: None, competing_replica: self.peers.competing_replica },
+            peers: Peers {
+                has_met_etcd: self.peers.has_met_etcd,
+                standbys: None,
+                competing_replica: self.peers.competing_replica,
+            },
             deployment: self.deployment,
             unreadable: Vec::new(),
         }

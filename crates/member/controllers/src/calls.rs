@@ -17,7 +17,7 @@ pub mod versions;
 
 use std::time::Duration;
 
-use api::access::{self, Caller, Policy, Route, AccessDecision};
+use api::access::{self, AccessDecision, Caller, Policy, Route};
 use bytes::Bytes;
 use go_compat::page::{error, not_allowed};
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};

@@ -57,7 +57,10 @@ pub enum CapabilityError {
 }
 
 /// Checks that all members have a capability, and returns their IDs in order. Call it after a read round.
-pub async fn require_all(host: &impl MembershipHost, capability: Capability) -> Result<Vec<u64>, CapabilityError> {
+pub async fn require_all(
+    host: &impl MembershipHost,
+    capability: Capability,
+) -> Result<Vec<u64>, CapabilityError> {
     let cluster = host.cluster();
     let mut checks = Vec::new();
     for other in cluster.members.values() {
@@ -74,7 +77,11 @@ pub async fn require_all(host: &impl MembershipHost, capability: Capability) -> 
     Ok(cluster.members.keys().copied().collect())
 }
 
-async fn require(host: &impl MembershipHost, other: &Member, capability: Capability) -> Result<(), CapabilityError> {
+async fn require(
+    host: &impl MembershipHost,
+    other: &Member,
+    capability: Capability,
+) -> Result<(), CapabilityError> {
     match capability {
         Capability::Incarnation | Capability::Fence => greet(host, other).await,
         Capability::Tenancy => keep_history::request(host, other).await.map(drop),

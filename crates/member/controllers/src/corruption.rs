@@ -24,11 +24,11 @@
 //! compacting.
 
 mod causes;
+pub(crate) mod consistency_status;
 pub mod copies;
+mod findings;
 pub(crate) mod member_lists;
 mod peer_hashes;
-pub(crate) mod consistency_status;
-mod findings;
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -41,10 +41,10 @@ use mvcc::{HashKv, ReadError};
 use parking_lot::Mutex;
 
 use self::causes::Causes;
-pub use self::peer_hashes::hash_at;
-use self::peer_hashes::{PeerHash, request_hashes, request_sums};
 pub use self::consistency_status::{ConsistencyStatus, consistency_status, suspect};
 use self::findings::{Findings, Ids, OwnHashes, UNKNOWN_MEMBER};
+pub use self::peer_hashes::hash_at;
+use self::peer_hashes::{PeerHash, request_hashes, request_sums};
 use crate::calls::hashes::HashError;
 use crate::local::{alarmed_members, set_alarm};
 use crate::{LocalMember, RepairHost, Transport, repair};

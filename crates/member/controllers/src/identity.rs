@@ -54,7 +54,7 @@ use peer::{Directories, Greeting, Refusal};
 
 pub use self::controller::{IdentityHost, SharedIdentity, admit, with};
 pub(crate) use self::controller::{check_caught_up, check_start, run};
-pub use self::decision::{Evidence, Probed, Stop, IdentityDecision, decide};
+pub use self::decision::{Evidence, IdentityDecision, Probed, Stop, decide};
 pub use self::directories::open_directory_ids;
 pub(crate) use self::machines::describe;
 pub use self::split_brain::{Machine, ProcessStatus};
@@ -171,7 +171,11 @@ impl Identity {
                 }
                 Err(refusal)
             }
-            IdentityDecision::Admit | IdentityDecision::Wait | IdentityDecision::Exit | IdentityDecision::Stop(_) | IdentityDecision::RefuseRestore => {
+            IdentityDecision::Admit
+            | IdentityDecision::Wait
+            | IdentityDecision::Exit
+            | IdentityDecision::Stop(_)
+            | IdentityDecision::RefuseRestore => {
                 self.objections.remove(&from);
                 self.confirm(from, origin);
                 // A member that joins meets its peers before it knows them as members.
@@ -186,7 +190,8 @@ impl Identity {
 
     /// Whether this member may exchange messages with the peer `id`, which presents `origin`.
     pub fn accepts(&mut self, view: View<'_>, id: u64, origin: Option<&str>) -> bool {
-        let is_admitted = decide(self, view, Evidence::Response { from: id, origin }) == IdentityDecision::Admit;
+        let is_admitted =
+            decide(self, view, Evidence::Response { from: id, origin }) == IdentityDecision::Admit;
         if is_admitted {
             self.confirm(id, origin);
         }

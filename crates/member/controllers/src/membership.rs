@@ -7,10 +7,10 @@
 //! leader, not where the entry is applied, or members with other flags would diverge. A repair may exceed it by one. Beside etcd, which
 //! does check it there, etcd's members decide ([`apply::UndecidedConfChanges`]).
 
-pub mod undecided_learners;
 pub mod downgrade;
 pub mod ids;
 pub(crate) mod joiners;
+pub mod undecided_learners;
 pub mod versions;
 
 use std::time::Duration;

@@ -46,7 +46,7 @@ use tokio::sync::Notify;
 use self::record::{LastRepair, RepairBlocker, RepairRecord, Stage};
 use self::rejoin::{log_refusal, log_waiting, record_damage};
 use crate::calls::repair::report_suspicion;
-use crate::joining::{ALARM_AFTER, Condition, ClusterInfo, MIN_VOTERS, RepairError};
+use crate::joining::{ALARM_AFTER, ClusterInfo, Condition, MIN_VOTERS, RepairError};
 use crate::local::set_alarm;
 use crate::membership::is_learner;
 use crate::waits::{self, QUORUM_BACKOFF, Work};

@@ -7,7 +7,7 @@
 #[cfg(test)]
 mod tests;
 
-use apply::recovery::{self, RecoveryFacts, Surviving, RecoveryDecision, RecoveryKind};
+use apply::recovery::{self, RecoveryDecision, RecoveryFacts, RecoveryKind, Surviving};
 use datadir::Action;
 pub use datadir::{Data, RoleKind as Role};
 pub use migrate::etcd_folders::EtcdFolders;

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType};
-use apply::{Applied, Body, Cluster, Correction, UndecidedConfChanges, Evidence, Failure, Machine, Rejection};
+use apply::{
+    Applied, Body, Cluster, Correction, Evidence, Failure, Machine, Rejection, UndecidedConfChanges,
+};
 use auth::Caller;
 use raft::{ConfChangeV2, Entry, EntryKind, Snapshot, Term};
 use watch::Batch;
@@ -16,7 +18,7 @@ use crate::drive::drive;
 use crate::host::{AppliedEntry, Host, Pause};
 use crate::leases;
 use crate::lost_leader;
-use crate::proposal::{ProposalResult, Applying, RequestId, internal_proposal};
+use crate::proposal::{Applying, ProposalResult, RequestId, internal_proposal};
 
 /// A run ends once its events have this many bytes. A short entry can produce large events, as with a put that keeps its value, and the write buffer frees space only between runs.
 const RUN_BYTES: usize = 8 << 20;

@@ -16,7 +16,7 @@ use crate::log_writer::LogJob;
 use crate::lost_leader::LostLeader;
 use crate::mailbox::Mailbox;
 use crate::node::Node;
-use crate::proposal::{ProposalResult, MAX_SHARDS, RequestId};
+use crate::proposal::{MAX_SHARDS, ProposalResult, RequestId};
 use crate::queue::Queue;
 use crate::raft_status::RaftStatus;
 use crate::stall::{Stall, Waits};

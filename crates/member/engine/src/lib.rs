@@ -110,7 +110,7 @@ mod waiter;
 
 pub use apply_queue::{ApplyError, ApplyQueue, apply_waiting, run_apply_thread};
 pub use committed::{commit, commit_snapshot, set_leadership};
-pub use drive::{query_raft, drive, status};
+pub use drive::{drive, query_raft, status};
 pub use engine::{Engine, Parts, Settings};
 pub use error::Error;
 pub use flusher::{FlushPolicy, Flusher};
@@ -121,7 +121,7 @@ pub use log_reader::read_log;
 pub use log_writer::{LogJob, LogWriter};
 pub use mailbox::{Mail, Mailbox};
 pub use node::Node;
-pub use proposal::{ProposalResult, Applying, MAX_SHARDS, RequestId, internal_caller, internal_proposal};
+pub use proposal::{Applying, MAX_SHARDS, ProposalResult, RequestId, internal_caller, internal_proposal};
 pub use queue::Queue;
 pub use raft_status::{Leadership, RaftStatus};
 pub use shard::Shard;

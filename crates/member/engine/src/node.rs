@@ -318,7 +318,8 @@ impl Node {
         ready.committed = self.confirm(ready.committed);
         assert!(ready.install.is_none() || self.unconfirmed.is_none(), "only followers install snapshots");
         let installed = ready.install.as_ref().map(|snapshot| snapshot.meta.index);
-        self.last_returned = ready.committed.last().map(|entry| entry.index).or(installed).unwrap_or(self.last_returned);
+        self.last_returned =
+            ready.committed.last().map(|entry| entry.index).or(installed).unwrap_or(self.last_returned);
         Some(ready)
     }
 
@@ -341,7 +342,8 @@ impl Node {
             return committed;
         };
         entries.append(&mut committed);
-        let is_wait_over = self.raft.hard_state().commit >= *proof || self.now - *since >= self.election_ticks;
+        let is_wait_over =
+            self.raft.hard_state().commit >= *proof || self.now - *since >= self.election_ticks;
         if leads && !is_wait_over {
             return Vec::new();
         }

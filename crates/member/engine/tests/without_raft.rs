@@ -11,7 +11,8 @@ use apply::snapshot::Installed;
 use apply::{Failure, Machine};
 use backend::{Backend, Storage};
 use engine::{
-    ProposalResult, AppliedEntry, Engine, Error, Host, Leadership, Mail, Parts, RequestId, Shard, Synced, Waiter,
+    AppliedEntry, Engine, Error, Host, Leadership, Mail, Parts, ProposalResult, RequestId, Shard, Synced,
+    Waiter,
 };
 use raft::*;
 use watch::{Hub, StreamId, WatchRequest};

@@ -95,7 +95,9 @@ pub(crate) async fn back_up(
     _: &Call,
     request: BackUpRequest,
 ) -> Result<BackUpResponse, Status> {
-    let full = server::back_up_now(member, request.start_over).await.map_err(|error| Status::failed_precondition(error.to_string()))?;
+    let full = server::back_up_now(member, request.start_over)
+        .await
+        .map_err(|error| Status::failed_precondition(error.to_string()))?;
     let size = i64::try_from(full.size).unwrap_or(i64::MAX);
     let backup = Backup { time: full.time, revision: full.revision, size, ..Backup::default() };
     Ok(BackUpResponse { header: Some(member.header(0)), name: full.name, backup: Some(backup) })
@@ -218,7 +220,8 @@ pub(crate) async fn moment(
     let header = Some(member.header(0));
     match request {
         MomentRequest { time, revision: 0 } => {
-            let found = server::revision_at(member, time).map_err(|error| Status::out_of_range(error.to_string()))?;
+            let found =
+                server::revision_at(member, time).map_err(|error| Status::out_of_range(error.to_string()))?;
             let rounded_to = found.rounded_to.unwrap_or(0);
             Ok(MomentResponse {
                 header,
@@ -248,7 +251,8 @@ pub(crate) async fn locks(
     LocksRequest { prefix, limit }: LocksRequest,
 ) -> Result<LocksResponse, Status> {
     let shared = Arc::clone(member);
-    let found = read_on_worker(&flow(member, call), move || locks::of(&shared, &prefix, self::limit(limit))).await?;
+    let found =
+        read_on_worker(&flow(member, call), move || locks::of(&shared, &prefix, self::limit(limit))).await?;
     let mut found = found.map_err(status::store)?;
     locks::add_leaders_ttls(member, call, &mut found.locks).await;
     found.unreachable = locks::add_authors(member, call, &mut found.locks).await;

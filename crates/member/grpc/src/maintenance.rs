@@ -42,7 +42,8 @@ async fn hash_in_turn<T: Send + 'static>(
         hash()
     };
     // The hash stops throttling itself after a quarter of the remaining time, so that its pauses use at most an eighth of the client's deadline.
-    let time_allowed = call.deadline.map_or(Duration::MAX, |deadline| deadline.saturating_sub(member.now()) / 4);
+    let time_allowed =
+        call.deadline.map_or(Duration::MAX, |deadline| deadline.saturating_sub(member.now()) / 4);
     let pace = member.backend().pace().hurry_after(time_allowed);
     server::run_in_background("maintenance", pace, work)
         .await
@@ -60,7 +61,8 @@ async fn confirm(member: &Member, call: &Call) -> Option<Confirmation> {
         return None;
     }
     let _in_flight = admit(member, call).ok()?;
-    let time_allowed = call.deadline.map_or(Duration::MAX, |deadline| deadline.saturating_sub(member.now()) / 2);
+    let time_allowed =
+        call.deadline.map_or(Duration::MAX, |deadline| deadline.saturating_sub(member.now()) / 2);
     let limit = time_allowed.min(member.config().duties.election_timeout);
     tokio::time::timeout(limit, member.read_index()).await.ok()?.ok()?;
     let (raft, peers) = (member.raft(), member.peers());

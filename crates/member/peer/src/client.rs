@@ -194,7 +194,9 @@ fn exchange(
         let (began, mut kept) = (Instant::now(), Unused::take(&key));
         let response = match &mut kept {
             // The peer may have closed the pooled connection, which only the next request shows.
-            Some(requests) => Some(step(limit, send(requests)).await?).filter(|response| !was_not_sent(response)),
+            Some(requests) => {
+                Some(step(limit, send(requests)).await?).filter(|response| !was_not_sent(response))
+            }
             None => None,
         };
         let (mut requests, response) = match (kept, response) {

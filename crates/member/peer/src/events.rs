@@ -16,7 +16,9 @@ pub enum SuspectMessage {
     #[error("the message claims to come from the member that received it")]
     FromReceiver,
     /// The real sender would have used its streams.
-    #[error("the message came by HTTP POST although its claimed sender has open streams, so it may be forged")]
+    #[error(
+        "the message came by HTTP POST although its claimed sender has open streams, so it may be forged"
+    )]
     SenderHasStreams,
     /// The message would depose a working leader.
     #[error(

@@ -19,6 +19,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep_unti
 
 use crate::append_batcher::MAX_DELAY;
 use crate::budget::Budget;
+use crate::clone_detection::CloneDetector;
 use crate::connect::Address;
 use crate::events::Events;
 use crate::framing::Kind;
@@ -27,7 +28,6 @@ use crate::identity::EtcdVersion;
 use crate::link::{Link, is_append};
 use crate::settings::Settings;
 use crate::snapshot::Sending;
-use crate::clone_detection::CloneDetector;
 use crate::{pipeline, probe, reader};
 
 /// The number of links from which no more peers outside the cluster are added. Any request can add such a peer, so it needs a bound.
@@ -123,8 +123,7 @@ impl Hub {
     /// Counts a refused message, and logs some of them.
     pub(crate) fn refused(&self, from: u64, why: &dyn fmt::Display) {
         let link = self.link(from);
-        let counter =
-            link.as_ref().map_or(&self.refused_of_unknown, |link| &link.counters.received_failures);
+        let counter = link.as_ref().map_or(&self.refused_of_unknown, |link| &link.counters.received_failures);
         // Logs the first, second, fourth and so on, so that a peer cannot fill the log.
         let dropped = counter.fetch_add(1, Ordering::Relaxed) + 1;
         if dropped.is_power_of_two() {

@@ -55,7 +55,8 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>) {
         if link.has_moved() {
             link.dialed(&address, result.as_ref().err());
         }
-        let Some(ProbeResponse { took, clock: theirs, .. }) = result.ok().filter(|_| hub.now() >= measure_at) else {
+        let Some(ProbeResponse { took, clock: theirs, .. }) = result.ok().filter(|_| hub.now() >= measure_at)
+        else {
             continue;
         };
         measure_at = hub.now() + longest - interval / 2;
@@ -113,7 +114,9 @@ async fn probe(
             .await
     };
     let send_probe = async {
-        let Some(connection) = open.take().filter(|connection| connection.address == *address) else { return anew.await };
+        let Some(connection) = open.take().filter(|connection| connection.address == *address) else {
+            return anew.await;
+        };
         let mut anew = pin!(anew);
         tokio::select! {
             biased;
@@ -133,7 +136,8 @@ async fn probe(
             sleep(limit.max(settings.election_timeout / 4)).await;
         }
     };
-    let result = timeout(settings.dial_timeout + settings.read_timeout, drive_with(count_misses, send_probe)).await;
+    let result =
+        timeout(settings.dial_timeout + settings.read_timeout, drive_with(count_misses, send_probe)).await;
     let result = result.unwrap_or_else(|_| Err("timed out".to_owned()));
     link.probe_counts.lock().add(result.as_ref().ok().map(|(response, _)| response.took), was_missed);
     let (status, mut health) = (link.status(), link.health.lock());
@@ -153,7 +157,11 @@ async fn probe(
 }
 
 impl ProbeConnection {
-    async fn send_probe(mut self, from: u64, is_padded: bool) -> Result<(ProbeResponse, ProbeConnection), String> {
+    async fn send_probe(
+        mut self,
+        from: u64,
+        is_padded: bool,
+    ) -> Result<(ProbeResponse, ProbeConnection), String> {
         const LONGEST: usize = 4096;
         let ProbeConnection { requests, driver, .. } = &mut self;
         let response = async {

@@ -52,7 +52,9 @@ pub enum SecretError {
     #[error("it has fewer than {SHORTEST} characters; {ADVICE}")]
     TooShort,
     /// The text has separators, and one of its parts is too short.
-    #[error("it is read as a list of secrets, and one of them has fewer than {SHORTEST} characters; {ADVICE}")]
+    #[error(
+        "it is read as a list of secrets, and one of them has fewer than {SHORTEST} characters; {ADVICE}"
+    )]
     TooShortInList,
     /// The text has no secret.
     #[error("it is empty; {ADVICE}")]
@@ -231,7 +233,9 @@ mod tests {
         assert_eq!(shown("seven stones on a hill,unsigned\n"), "Secret(1 and unsigned)");
         assert_ne!(signature("seven stones on a hill"), signature("seven stones on a hull"));
         assert_eq!(shown("0123456789abcdef fedcba9876543210 unsigned"), "Secret(2 and unsigned)");
-        assert!(Secret::parse("0123456789abcdef short").unwrap_err().to_string().contains("a list of secrets"));
+        assert!(
+            Secret::parse("0123456789abcdef short").unwrap_err().to_string().contains("a list of secrets")
+        );
     }
 
     #[test]

@@ -104,8 +104,7 @@ pub(crate) async fn prefer(host: &impl ReplicaHost, upstream: &Upstream) {
         host.sleep(REPORT_INTERVAL).await;
         upstream.learn(host);
         let (urls, now) = (upstream.urls(), host.now());
-        let is_due =
-            queried.as_ref().is_none_or(|(at, known)| now >= *at + QUERY_INTERVAL || *known != urls);
+        let is_due = queried.as_ref().is_none_or(|(at, known)| now >= *at + QUERY_INTERVAL || *known != urls);
         // A replica that is behind keeps its source, since another source may lack the entries that it needs.
         let Some(used) = upstream.source_url().filter(|_| is_due && upstream.is_current(now)) else {
             continue;

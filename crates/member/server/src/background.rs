@@ -82,8 +82,8 @@ pub async fn report<T: Send + 'static>(
     crate::certificates::reload(member).await;
     let permit = REPORTS.acquire().await;
     let work_with_permit = move |member: &Member| {
-    let _permit = permit;
-    work(member)
+        let _permit = permit;
+        work(member)
     };
     with_files(member, work_with_permit).await
 }

@@ -10,15 +10,15 @@
 //!
 //! A process that restarts without a reboot cannot know which unsynced writes in the page cache have reached the disk. So the WAL writes its last batch again, and syncs it, before it trusts what it reads. redb has no such step: if the sync of a flush fails, the process restarts without a reboot, and the power then fails, redb's file may not open. The member then refuses to start, and logs the reason.
 
+pub(crate) mod conversion;
+pub(crate) mod db_hard_link;
 pub(crate) mod first_start;
 mod first_state;
 pub(crate) mod force_new_cluster;
 pub(crate) mod forgotten_force;
 pub(crate) mod mismatch;
 pub(crate) mod own_backups;
-pub(crate) mod db_hard_link;
 pub(crate) mod supervisors;
-pub(crate) mod conversion;
 pub(crate) mod urls;
 
 use std::fmt;

@@ -32,8 +32,8 @@ use controllers::leadership::{self, LeaderState};
 use controllers::membership::undecided_learners::PeerPrograms;
 use controllers::repair::Repairs;
 use controllers::{
-    CompactionHost, CorruptionHost, ControllerSettings, IdentityHost, LocalMember, Measurement, MembershipHost,
-    Phases, ProposalError, RepairHost, ScrubHost, Signing, Transport,
+    CompactionHost, ControllerSettings, CorruptionHost, IdentityHost, LocalMember, Measurement,
+    MembershipHost, Phases, ProposalError, RepairHost, ScrubHost, Signing, Transport,
 };
 use engine::{Engine, Error};
 use http::{HeaderValue, Request, Response};

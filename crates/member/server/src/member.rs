@@ -29,9 +29,9 @@ use crate::config::Config;
 use crate::jobs::Jobs;
 use crate::memory::Memory;
 use crate::metrics::Metrics;
-use crate::revision_times::TimeIndexFile;
 use crate::panics::Panics;
 use crate::replicas::Replication;
+use crate::revision_times::TimeIndexFile;
 
 /// The bytes allowed for gRPC around a request (etcd's `grpcOverheadBytes`).
 pub const REQUEST_OVERHEAD: usize = 512 * 1024;

@@ -43,7 +43,11 @@ impl Panics {
     }
 
     /// Like [`Panics::catch`], for synchronous work.
-    pub(crate) fn catch_now<T>(&self, controller: &'static str, work: impl FnOnce() -> T) -> Result<T, Duration> {
+    pub(crate) fn catch_now<T>(
+        &self,
+        controller: &'static str,
+        work: impl FnOnce() -> T,
+    ) -> Result<T, Duration> {
         self.catch(controller, async { work() }).now_or_never().expect("nothing is awaited")
     }
 

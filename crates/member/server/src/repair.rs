@@ -58,7 +58,11 @@ impl RepairFiles for Config {
         tried.take_if(|(then, _)| then.abs_diff(free) > free / 10);
         let (_, fits) =
             tried.get_or_insert_with(|| (free, write_sample(&path, &trial.dir().database(), bytes).is_ok()));
-        if *fits && free >= DISK_RESERVE { Ok(()) } else { Err(RepairBlocker::NoRoom(free, bytes + DISK_RESERVE)) }
+        if *fits && free >= DISK_RESERVE {
+            Ok(())
+        } else {
+            Err(RepairBlocker::NoRoom(free, bytes + DISK_RESERVE))
+        }
     }
 
     fn has_data(&self) -> bool {

@@ -9,7 +9,7 @@ use api::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
 use api::raft_request::{Command, Op};
 use apply::{Body, Shared};
 use auth::{Identity, Readable};
-use engine::{ProposalResult, Engine, Error, RaftStatus, RequestId};
+use engine::{Engine, Error, ProposalResult, RaftStatus, RequestId};
 use raft::Proposal;
 use service::consensus::{self, Outcome};
 use service::leases::LeaseError;
@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use watch::{Frame, Hub, StreamId};
 
 use crate::access::passwords::cost_of;
-use crate::calls::leases::{request_time_to_live, request_renewals};
+use crate::calls::leases::{request_renewals, request_time_to_live};
 use crate::member::Member;
 use crate::shard::Shard;
 use crate::{Config, Memory, WatchStream, slow};

@@ -32,9 +32,9 @@ use crate::member::Member;
 use crate::membership::peer_events;
 use crate::membership::shared_secret;
 use crate::membership::voting;
-use crate::revision_times;
 use crate::replicas::follower::{self, Follower};
 use crate::replicas::{self, Replication};
+use crate::revision_times;
 use crate::shard::Shard;
 use crate::spawn;
 use crate::start::{Embedded, Role, prepare};
@@ -333,8 +333,10 @@ struct Shards {
 impl Shards {
     fn start(self: Arc<Self>, number: usize) -> std::io::Result<JoinHandle<()>> {
         let (serving, (hand_over, runtime)) = (self.serving.subscribe(), oneshot::channel::<Runtime>());
-        let thread =
-            spawn_essential(self.failures.clone(), &format!("shard-{number}"), move || -> Result<(), &str> {
+        let thread = spawn_essential(
+            self.failures.clone(),
+            &format!("shard-{number}"),
+            move || -> Result<(), &str> {
                 let Ok(runtime) = runtime.blocking_recv() else { return Ok(()) };
                 let polling = self.polling.read();
                 let next = runtime.block_on(async {
@@ -350,7 +352,8 @@ impl Shards {
                 runtime.shutdown_timeout(Duration::from_secs(1));
                 join(next);
                 Ok(())
-            })?;
+            },
+        )?;
         // The runtime is built after the thread has started. In the other order, a failed spawn would drop a runtime inside the calling runtime, which tokio forbids.
         let _ = hand_over.send(Builder::new_current_thread().enable_io().enable_time().build()?);
         Ok(thread)

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use auth::{Identity, Readable};
-use engine::{ProposalResult, Error, Mail, RequestId};
+use engine::{Error, Mail, ProposalResult, RequestId};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::ReentrantMutex;

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use api::cairnpb::Promotion;
 use controllers::joining::removed;
-use controllers::start::{self, StepResult, Directory, EtcdFolders, Flags, Step};
+use controllers::start::{self, Directory, EtcdFolders, Flags, Step, StepResult};
 use datadir::{
     Action, Condition, Contents, Data, DataDir, Listing, MemberState, Replacement, ReplicaStage as Stage,
 };
 use replica::LearnedPeers;
 
 use crate::bootstrap::own_backups::OwnBackups;
-use crate::bootstrap::{StartError, force_new_cluster, forgotten_force, mismatch, db_hard_link, conversion};
+use crate::bootstrap::{StartError, conversion, db_hard_link, force_new_cluster, forgotten_force, mismatch};
 use crate::calls::members;
 use crate::config::{ClusterState, Config};
 use crate::controller_host::PeerClient;
@@ -185,8 +185,11 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
                 let ports = share(launcher.peer_listeners());
                 let forced_at = state.operations.forced_at.clone().unwrap_or_default();
                 launcher.wait(Box::pin(forgotten_force::check(config, forced_at, ports)))?;
-                result =
-                    Some(if config.duties.is_force_ignored { StepResult::Admitted } else { StepResult::NoCluster });
+                result = Some(if config.duties.is_force_ignored {
+                    StepResult::Admitted
+                } else {
+                    StepResult::NoCluster
+                });
             }
             Step::Force => {
                 force_new_cluster::run(config, launcher.peer_listeners())?;

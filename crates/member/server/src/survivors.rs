@@ -94,7 +94,12 @@ impl<'a> Search<'a> {
     }
 
     /// Queries the process at `url`. A process that does not send its log, for example without a common credential, still reveals its revision or its index. `counts` decides from the process's ID, cluster ID and incarnation whether it is a survivor.
-    async fn query(self, tail: &Tail, url: &str, counts: fn(Self, u64, u64, u64) -> bool) -> Option<Found<'a>> {
+    async fn query(
+        self,
+        tail: &Tail,
+        url: &str,
+        counts: fn(Self, u64, u64, u64) -> bool,
+    ) -> Option<Found<'a>> {
         let network = PeerClient::of(self.config);
         let (log, member, greeting) = tokio::join!(
             log::request(&network, url, None, FIRST_TIMEOUT),

@@ -8,7 +8,7 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use api::etcdserverpb::PutRequest;
-use engine::{ProposalResult, Mail, RequestId};
+use engine::{Mail, ProposalResult, RequestId};
 use raft::{Proposal, ReadId};
 use tokio::sync::mpsc::unbounded_channel;
 

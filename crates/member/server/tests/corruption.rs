@@ -250,7 +250,8 @@ fn without_an_alarm_only_a_member_that_a_majority_confirms_sends_a_snapshot() {
     ready(&members);
     let voters = members[0].member().cluster().voters();
     let third = voters.into_iter().find(|id| members.iter().all(|running| running.id() != *id)).unwrap();
-    let consistency_status = |running: &RunningMember| controllers::corruption::consistency_status(&**running.member());
+    let consistency_status =
+        |running: &RunningMember| controllers::corruption::consistency_status(&**running.member());
     let may_send = |running: &RunningMember| {
         running.run(move |member| async move { may_send_snapshot(&*member, third).await })
     };

@@ -76,7 +76,9 @@ fn an_alarm_alone_stops_no_reads() {
     let directory = tempfile::tempdir().unwrap();
     let members = start_cluster(directory.path(), &["a", "b", "c"]);
     let named = &members[0];
-    wait_until("the start is compared", || members.iter().all(|one| consistency_status(&**one.member()).is_confirmed));
+    wait_until("the start is compared", || {
+        members.iter().all(|one| consistency_status(&**one.member()).is_confirmed)
+    });
     let hashes = || named.member().metrics().hash_rev.get_sample_count();
     let (before, action, alarm) = (hashes(), AlarmAction::Activate.into(), AlarmType::Corrupt.into());
     let request = AlarmRequest { member_id: named.id(), action, alarm };

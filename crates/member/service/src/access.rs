@@ -155,7 +155,11 @@ pub(crate) fn allow_compaction(
 
 /// Checks that there is a user, if authentication is enabled.
 pub(crate) fn require_user(host: &impl ServiceHost, caller: &Caller) -> Result<(), auth::Error> {
-    if host.shared().auth.is_enabled() && caller.is_anonymous() { Err(auth::Error::UserEmpty) } else { Ok(()) }
+    if host.shared().auth.is_enabled() && caller.is_anonymous() {
+        Err(auth::Error::UserEmpty)
+    } else {
+        Ok(())
+    }
 }
 
 /// Checks that the token of a request that another member has forwarded belongs to a user with the role `root`.

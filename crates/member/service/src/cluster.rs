@@ -8,7 +8,7 @@ use apply::Body;
 use apply::permission::Need;
 
 use crate::consensus::execute;
-use crate::{Call, Error, ServiceHost, access, mixed_cluster, flow, header};
+use crate::{Call, Error, ServiceHost, access, flow, header, mixed_cluster};
 
 /// `Cluster/MemberList`.
 pub async fn member_list(

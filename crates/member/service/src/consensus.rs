@@ -8,13 +8,13 @@ use api::raft_request::{self, Command};
 use api::raftpb::{ConfChange, ConfChangeType};
 use apply::{Body, Rejection, Reply};
 use auth::Caller;
-use engine::{ProposalResult, Applying, MAX_GAP};
+use engine::{Applying, MAX_GAP, ProposalResult};
 use prost::Message as _;
 use raft::{Change, ChangeKind, EntryKind, Proposal, Term};
 use tokio::sync::oneshot;
 
 use crate::flow::Reads;
-use crate::{Call, CallerLink, Error, RequestEvent, ServiceHost, Wait, access, mixed_cluster, header};
+use crate::{Call, CallerLink, Error, RequestEvent, ServiceHost, Wait, access, header, mixed_cluster};
 
 /// The interval at which [`catch_up`] checks whether there is a leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -77,7 +77,7 @@ pub(crate) fn alias_of_user(
 /// Like [`alias_of_user`], for the user of a call. A caller that cannot be identified gets no alias, and is refused later.
 pub(crate) fn alias(host: &impl ServiceHost, call: &Call, key: &[u8], range_end: &[u8]) -> Option<Bytes> {
     if key != COMPACTION_COUNTER || !has_floors(host) {
-    return None;
+        return None;
     }
     let caller = access::caller(host, call).ok()?;
     alias_of_user(host, &caller.user, key, range_end)
@@ -117,7 +117,11 @@ pub(crate) fn missing_counter(host: &impl ServiceHost, txn: &TxnRequest) -> Opti
     let is_expected = matches!(compare.target_union, Some(TargetUnion::Version(1..)));
     let has_aliases =
         compare.key != COMPACTION_COUNTER || store.sizes(&KeyRange::prefix(&compaction_counter(""))).keys > 0;
-    if !is_expected || !has_aliases || !apply::quota::is_counter_update(txn) || store.latest(&compare.key).is_some() {
+    if !is_expected
+        || !has_aliases
+        || !apply::quota::is_counter_update(txn)
+        || store.latest(&compare.key).is_some()
+    {
         return None;
     }
     let is_missing = Compare {

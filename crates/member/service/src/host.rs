@@ -11,7 +11,7 @@ use api::etcdserverpb::{
 use api::raft_request::Op;
 use apply::{Body, Reply, Shared};
 use clock::Clock;
-use engine::{ProposalResult, Applying, RaftStatus, RequestId};
+use engine::{Applying, ProposalResult, RaftStatus, RequestId};
 use raft::Proposal;
 use tokio::sync::oneshot;
 

@@ -15,8 +15,8 @@ use crate::flow::{self, Flow, LONG_READ_KEYS, Reads};
 use crate::operations::{self, TxnOperations};
 use crate::tenants::{self, Write};
 use crate::{
-    Call, EncodedTxn, Error, ReadSteps, RequestEvent, ServiceHost, mixed_cluster, cost, floors, header, quota,
-    range,
+    Call, EncodedTxn, Error, ReadSteps, RequestEvent, ServiceHost, cost, floors, header, mixed_cluster,
+    quota, range,
 };
 
 /// A transaction with at most this many operations is decoded without a reservation.

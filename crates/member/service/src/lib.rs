@@ -54,7 +54,6 @@
 //! | all others, including `Alarm`, `AuthStatus` and `UserGet`, which only read | through the Raft log |
 
 pub mod access;
-mod mixed_cluster;
 mod call;
 mod call_times;
 pub mod cluster;
@@ -70,6 +69,7 @@ pub mod keep_alive;
 pub mod kv;
 pub mod leases;
 pub mod locks;
+mod mixed_cluster;
 pub mod operations;
 pub mod quota;
 pub mod range;

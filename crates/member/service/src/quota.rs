@@ -99,7 +99,10 @@ pub(crate) async fn execute_txn(
 ) -> Result<(ResponseHeader, Body), Error> {
     let cost = apply::quota::txn_cost(&request);
     let is_full = || !has_room(host, cost) || host.shared().alarms.get().no_space();
-    if apply::quota::is_counter_update(&request) && is_full() && host.service().quota_exceptions.take(host.now()) {
+    if apply::quota::is_counter_update(&request)
+        && is_full()
+        && host.service().quota_exceptions.take(host.now())
+    {
         return Box::pin(execute_despite_alarm(host, call, request)).await;
     }
     check(host, cost).await?;

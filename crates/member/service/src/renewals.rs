@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::consensus::propose_anonymously;
-use crate::leases::{LeaseError, ITEMS_PER_LOCK};
+use crate::leases::{ITEMS_PER_LOCK, LeaseError};
 use crate::{RequestEvent, ServiceHost};
 pub(crate) use forwarding::ForwardedRenewals;
 pub use forwarding::forward;

@@ -14,7 +14,7 @@ use futures_util::future::join;
 
 use crate::access::Reader;
 use crate::consensus::{execute, propose_anonymously};
-use crate::{Call, Error, ServiceHost, mixed_cluster, flow, header};
+use crate::{Call, Error, ServiceHost, flow, header, mixed_cluster};
 
 /// The most attempts of a login. It is repeated if users or roles change while the password is checked.
 const LOGIN_ATTEMPTS: usize = 16;

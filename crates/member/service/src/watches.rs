@@ -67,7 +67,8 @@ fn permit(
     request: &WatchCreateRequest,
 ) -> Result<(), auth::Error> {
     let identity = identity?;
-    let refusal = if identity.is_anonymous() { auth::Error::UserEmpty } else { auth::Error::PermissionDenied };
+    let refusal =
+        if identity.is_anonymous() { auth::Error::UserEmpty } else { auth::Error::PermissionDenied };
     let key: &[u8] = if request.key.is_empty() { b"\0" } else { &request.key };
     if stream.set_user(identity).covers(key, &request.range_end) { Ok(()) } else { Err(refusal) }
 }

@@ -273,7 +273,9 @@ impl RequestHandler for MemberHandler {
             Pages::All => self.respond_to_http(request, body, client).await,
             Pages::Monitoring => match page::to_clean_path(request) {
                 Some(elsewhere) => elsewhere.map(|text| Body::new(Full::new(text))),
-                None => endpoints::respond_to_monitoring(&self.0.member, &self.0.probe_metrics, request).await,
+                None => {
+                    endpoints::respond_to_monitoring(&self.0.member, &self.0.probe_metrics, request).await
+                }
             },
         }
     }

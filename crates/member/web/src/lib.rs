@@ -28,12 +28,12 @@
 //! | `failpoints` | sets failpoints over HTTP, for tests |
 
 mod access;
-mod handler;
 mod console;
 mod endpoints;
 mod failpoints;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
+mod handler;
 mod health;
 mod json;
 mod member_ports;

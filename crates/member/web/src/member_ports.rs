@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use server::{Member, Serving};
 use tls::Listener;
-use transport::{Connections, QueueSender, Http2, Port, Protocols, TrafficCounters, queue};
+use transport::{Connections, Http2, Port, Protocols, QueueSender, TrafficCounters, queue};
 
 use crate::access::Access;
 use crate::handler::MemberHandler;
@@ -90,7 +90,11 @@ impl MemberPorts {
         };
         let addresses = listeners.client.iter().chain(&listeners.http).filter_map(Listener::address);
         Self(Arc::new(Inner {
-            handler: MemberHandler::new(&member, &settings, addresses.map(|address| address.port()).collect()),
+            handler: MemberHandler::new(
+                &member,
+                &settings,
+                addresses.map(|address| address.port()).collect(),
+            ),
             connections: Connections::new(settings.http2, counters).on(Arc::clone(member.threads())),
             member,
             accepting: Mutex::new(Some(listeners)),
@@ -129,7 +133,12 @@ impl MemberPorts {
     }
 
     /// Accepts clients once the member is ready. It holds `queue_sender`, which distributes the connections, until the ports close.
-    async fn accept_clients(self, queue_sender: QueueSender<MemberHandler>, client: Vec<Listener>, http: Vec<Listener>) {
+    async fn accept_clients(
+        self,
+        queue_sender: QueueSender<MemberHandler>,
+        client: Vec<Listener>,
+        http: Vec<Listener>,
+    ) {
         let member = &self.0.member;
         tokio::select! {
             biased;
@@ -143,7 +152,11 @@ impl MemberPorts {
         let client = client.into_iter().map(|listener| (listener, protocols));
         let http = http.into_iter().map(|listener| (listener, Protocols::Http));
         for (listener, protocols) in client.chain(http) {
-            self.accept(&queue_sender, Port { listener, protocols, handler: self.0.handler.clone() }, is_local_only);
+            self.accept(
+                &queue_sender,
+                Port { listener, protocols, handler: self.0.handler.clone() },
+                is_local_only,
+            );
         }
         // Without a leader the ports open after a timeout, but only for operators. So `ready` is called only once the member has reached its cluster.
         tokio::select! {
@@ -154,7 +167,12 @@ impl MemberPorts {
     }
 
     /// Accepts the connections of a port until the member stops. With `is_local_only`, remote connections are refused while authentication is off.
-    fn accept(&self, queue_sender: &QueueSender<MemberHandler>, port: Port<MemberHandler>, is_local_only: bool) {
+    fn accept(
+        &self,
+        queue_sender: &QueueSender<MemberHandler>,
+        port: Port<MemberHandler>,
+        is_local_only: bool,
+    ) {
         let (queue_sender, member) = (queue_sender.clone(), Arc::clone(&self.0.member));
         tokio::spawn(async move {
             let wanted = |connection: &tls::Incoming| {

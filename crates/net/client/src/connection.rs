@@ -32,7 +32,10 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Waits until the socket that reports to `state` has received the greeting, or is retired.
-    pub(crate) async fn after_greeting(channel: Channel, state: watch::Sender<ConnectionState>) -> Connection {
+    pub(crate) async fn after_greeting(
+        channel: Channel,
+        state: watch::Sender<ConnectionState>,
+    ) -> Connection {
         let _ = state.subscribe().wait_for(|state| state.is_greeted || state.is_retired).await;
         Connection { channel, state }
     }

@@ -40,7 +40,10 @@ pub async fn is_listening(endpoint: &str, limit: Duration) -> bool {
 /// The mistake in the TLS settings that breaks each connection to an endpoint, if there is one. A retry cannot help then.
 pub(crate) async fn tls_mismatch(target: &Endpoint, settings: &Settings) -> Option<String> {
     if !target.is_secure(settings) {
-        return target.needs_tls(settings).await.then(|| format!("{target} requires TLS: use https://{target}"));
+        return target
+            .needs_tls(settings)
+            .await
+            .then(|| format!("{target} requires TLS: use https://{target}"));
     }
     let stream = timeout(settings.dial_timeout, target.dial(Some(&settings.tls))).await.ok()?.ok()?;
     rejected_certificate(target, settings, stream).await
@@ -78,15 +81,20 @@ fn diagnosis(target: &str, is_secure: bool, error: &io::Error) -> String {
     match error.kind() {
         ErrorKind::ConnectionRefused => format!("{target} refuses connections: is cairn running?"),
         ErrorKind::NotFound => format!("there is no socket {target}: is cairn running?"),
-        _ if contains("no such host") || contains("lookup") => format!("{target}: the host name does not resolve"),
+        _ if contains("no such host") || contains("lookup") => {
+            format!("{target}: the host name does not resolve")
+        }
         _ if contains("missing port") => format!("{target} has no port: add the client port, usually 2379"),
         _ if is_secure
-            && (contains("InvalidContentType") || contains("first record does not look like a TLS handshake")) =>
+            && (contains("InvalidContentType")
+                || contains("first record does not look like a TLS handshake")) =>
         {
             format!("{target} does not use TLS: use http://{target}")
         }
         _ if contains("unknown authority") => {
-            format!("{target} has a certificate from an untrusted CA: pass the CA's certificate with --cacert")
+            format!(
+                "{target} has a certificate from an untrusted CA: pass the CA's certificate with --cacert"
+            )
         }
         _ if contains("x509: ") => {
             format!("{target} has a certificate that failed verification: {}", text.replace("x509: ", ""))

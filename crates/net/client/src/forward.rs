@@ -52,9 +52,8 @@ impl Client {
         metadata: &'a MetadataMap,
         requests: BoxStream<'static, Bytes>,
     ) -> BoxFuture<'a, Result<Streaming<Bytes>, Status>> {
-        let attempt = move |connection, requests| {
-            self.stream_at(connection, method, with_metadata(metadata, requests))
-        };
+        let attempt =
+            move |connection, requests| self.stream_at(connection, method, with_metadata(metadata, requests));
         Box::pin(
             async move { Attempts::forwarded(self, method).open(requests, attempt).await.map_err(status) },
         )

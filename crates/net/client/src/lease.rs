@@ -12,7 +12,7 @@ use tonic::Status;
 
 use crate::attempts::{Attempts, Repeat};
 use crate::connection::Connection;
-use crate::{Responses, Client, Error};
+use crate::{Client, Error, Responses};
 
 /// The assumed time to live before the first renewal.
 const INITIAL_TTL: Duration = Duration::from_secs(5);

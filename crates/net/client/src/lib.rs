@@ -189,7 +189,8 @@ impl Client {
         let settings = &self.inner.settings;
         let message =
             AuthenticateRequest { name: settings.user.clone(), password: settings.password.clone() };
-        let result = self.call_at(connection, Method::Authenticate, message.encode_to_vec().into(), until).await;
+        let result =
+            self.call_at(connection, Method::Authenticate, message.encode_to_vec().into(), until).await;
         let response: AuthenticateResponse = match result {
             Err(status) if status.message() == api::Error::AuthNotEnabled.message() => return Ok(()),
             response => decode(response?.into_inner())?,

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::attempts::{Attempts, Repeat};
-use crate::{Responses, Client, Error, is_known, rpc_message};
+use crate::{Client, Error, Responses, is_known, rpc_message};
 
 /// How long a watch that has lost its member waits for the others to elect a leader. A member waits three default election timeouts
 /// before it cancels an open watch.

@@ -9,7 +9,7 @@ use api::etcdserverpb::{
 };
 use api::key_range::prefix_end;
 use api::{Method, UnaryRequest};
-use client::{Responses, Error, web};
+use client::{Error, Responses, web};
 use futures_util::stream::{self, StreamExt as _};
 use tokio::time::{Instant, timeout};
 
@@ -123,7 +123,9 @@ impl Client {
             let settings = self.settings.at(endpoint);
             let connecting = async {
                 // This check fails at once, with the cause, if the endpoint cannot be reached.
-                web::reach(&settings, endpoint).await.map_err(|error| Failure::Transient(error.to_string()))?;
+                web::reach(&settings, endpoint)
+                    .await
+                    .map_err(|error| Failure::Transient(error.to_string()))?;
                 client::Client::connect(&settings).await.map_err(|error| match error {
                     Error::Refused(status) if status.code() == tonic::Code::InvalidArgument => {
                         Failure::Denied(status.message().to_owned())

@@ -91,11 +91,13 @@ impl PrivateKey {
             Some(Block { kind, .. }) => format!("{NONE}: the file contains {kind}, but no private key"),
             None => match pem::explain(file) {
                 Some(why) => format!("{NONE}: {why}"),
-                None if file.first() == Some(&SEQUENCE) => return Ok(vec![PrivateKey::read(file).map_err(KeyError::Unusable)]),
+                None if file.first() == Some(&SEQUENCE) => {
+                    return Ok(vec![PrivateKey::read(file).map_err(KeyError::Unusable)]);
+                }
                 None => NONE.to_owned(),
-                            },
-                        };
-                        Err(KeyError::Missing(contents))
+            },
+        };
+        Err(KeyError::Missing(contents))
     }
 
     /// Parses a key in DER: PKCS #8, PKCS #1 or SEC 1, whatever the label of the block was.
@@ -119,7 +121,9 @@ impl PrivateKey {
                     "1.2.840.113549.1.1.10" => Err(unsupported("an RSA-PSS key")),
                     "1.2.840.10040.4.1" => Err(unsupported("a DSA key")),
                     "1.3.101.113" => Err(unsupported("an Ed448 key")),
-                    "1.3.101.110" | "1.3.101.111" => Err(unsupported("a key for key agreement (X25519 or X448)")),
+                    "1.3.101.110" | "1.3.101.111" => {
+                        Err(unsupported("a key for key agreement (X25519 or X448)"))
+                    }
                     other => Err(unsupported(&format!("a key of type {other}"))),
                 }
             }

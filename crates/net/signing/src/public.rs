@@ -166,7 +166,7 @@ impl PublicKey {
             return Err(KeyError::Missing(match blocks.first() {
                 Some(block) => format!("the file contains {}, but no public key", block.kind),
                 None => pem::explain(file).unwrap_or("the file contains no PEM data").to_owned(),
-                            }));
+            }));
         };
         let der = block.der.as_ref().ok_or_else(damaged)?;
         let values = der::children(der).ok_or_else(damaged)?;

@@ -17,7 +17,7 @@ use tokio_rustls::TlsConnector;
 use crate::material;
 use crate::reload::Reloading;
 use crate::revocation::RevocationList;
-use crate::verify::{Rules, ServerVerifier, RefusalSlot};
+use crate::verify::{RefusalSlot, Rules, ServerVerifier};
 use crate::{CertificateFiles, Error, Expiry, Gate, Settings, Socket, Stream};
 
 /// Makes TLS connections to servers. Clones share their state. The default client has no certificate and trusts the
@@ -115,7 +115,10 @@ impl Client {
 
     /// When the certificates in use expire. `now` is in seconds since 1970.
     pub fn expiries(&self, now: i64) -> Vec<Expiry> {
-        self.credentials.now_or_before().map(|credentials| credentials.files.expiries(now)).unwrap_or_default()
+        self.credentials
+            .now_or_before()
+            .map(|credentials| credentials.files.expiries(now))
+            .unwrap_or_default()
     }
 
     /// Why the files could not be loaded by the last [`Client::reload`].
@@ -139,7 +142,8 @@ impl Client {
     /// One side does not trust the other, or this side's files cannot be read.
     pub async fn connect(&self, socket: Socket, host: &str) -> io::Result<Stream> {
         self.reload().await;
-        let credentials = self.credentials.now_or_before().map_err(|error| io::Error::other(error.to_string()))?;
+        let credentials =
+            self.credentials.now_or_before().map_err(|error| io::Error::other(error.to_string()))?;
         let host = self.expected.as_deref().unwrap_or(host);
         // Certificates list names without the trailing dot of a fully qualified name.
         let host = dns::without_zone(host.strip_suffix('.').unwrap_or(host));

@@ -136,7 +136,10 @@ pub fn revocation_list(
 }
 
 /// Loads the CA of `holder` from `dir`, or creates it. Also returns the files that it has created.
-fn load_or_create_ca(dir: &Path, holder: Holder<'_>) -> Result<(Issuer<'static, KeyPair>, Vec<PathBuf>), Error> {
+fn load_or_create_ca(
+    dir: &Path,
+    holder: Holder<'_>,
+) -> Result<(Issuer<'static, KeyPair>, Vec<PathBuf>), Error> {
     let (file, common_name) = holder.ca_names();
     let files = [dir.join(format!("{file}.crt")), dir.join(format!("{file}.key"))];
     let wrong = |error: rcgen::Error| Error::content(&files[1], error.to_string());

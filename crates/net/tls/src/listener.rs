@@ -141,7 +141,9 @@ impl Listener {
     /// # Errors
     /// The runtime cannot register it.
     pub fn listen(self) -> io::Result<Listening> {
-        let early = Mutex::new(self.not_ready_handler.map(|mut not_ready_handler| not_ready_handler.close()).unwrap_or_default());
+        let early = Mutex::new(
+            self.not_ready_handler.map(|mut not_ready_handler| not_ready_handler.close()).unwrap_or_default(),
+        );
         let bound = match self.bound {
             Bound::Tcp(listener) => {
                 listener.set_nonblocking(true)?;

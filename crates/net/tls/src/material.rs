@@ -109,9 +109,9 @@ pub(crate) fn pair(cert: &Path, key: &Path) -> Result<(Arc<CertifiedKey>, Option
                 failure.get_or_insert("tls: private key does not match public key".to_owned());
             }
             Err(why) => drop(failure.get_or_insert(why.to_string())),
-                    }
-                }
-                Err(Error::content(key, failure.unwrap_or_default()))
+        }
+    }
+    Err(Error::content(key, failure.unwrap_or_default()))
 }
 
 /// The CAs of a file, or those of the system. Unreadable ones are skipped.

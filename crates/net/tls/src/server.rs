@@ -24,7 +24,7 @@ use crate::material::{self, Revoked};
 use crate::reload::Reloading;
 use crate::revocation::RevocationList;
 use crate::tickets::Tickets;
-use crate::verify::{ClientVerifier, Rules, RefusalSlot};
+use crate::verify::{ClientVerifier, RefusalSlot, Rules};
 use crate::{CertificateFiles, Client, Error, Expiry, Settings, Socket, Stream, key_exchange};
 
 /// The time limit of a handshake (etcd's figure).
@@ -133,7 +133,11 @@ impl Server {
 
     /// When the certificates in use expire. `now` is in seconds since 1970.
     pub fn expiries(&self, now: i64) -> Vec<Expiry> {
-        self.0.credentials.now_or_before().map(|credentials| credentials.files.expiries(now)).unwrap_or_default()
+        self.0
+            .credentials
+            .now_or_before()
+            .map(|credentials| credentials.files.expiries(now))
+            .unwrap_or_default()
     }
 
     /// Why files could not be loaded by the last [`Server::reload`].
@@ -287,7 +291,9 @@ impl Credentials {
             rules: rules.map(Arc::new),
             ticket_keys: Ticketer::new().map_err(|error| Error::Settings(error.to_string()))?,
         };
-        credentials.config(&[], RefusalSlot::default()).map_err(|error| Error::Settings(error.to_string()))?;
+        credentials
+            .config(&[], RefusalSlot::default())
+            .map_err(|error| Error::Settings(error.to_string()))?;
         Ok(credentials)
     }
 

@@ -15,7 +15,7 @@ use tokio_rustls::TlsStream;
 use crate::certificate::Certificate;
 use crate::connection_limit::Permit;
 use crate::gate::Gated;
-use crate::revocation::{Half, RevocationList, Revocation};
+use crate::revocation::{Half, Revocation, RevocationList};
 
 /// A connection without TLS.
 #[derive(Debug)]

@@ -68,7 +68,9 @@ impl fmt::Display for Refusal {
             Refusal::NotYetValid => {
                 f.write_str("x509: certificate has expired or is not yet valid: it is not yet valid")
             }
-            Refusal::Expired => f.write_str("x509: certificate has expired or is not yet valid: it has expired"),
+            Refusal::Expired => {
+                f.write_str("x509: certificate has expired or is not yet valid: it has expired")
+            }
             Refusal::Unknown(None) => f.write_str("x509: certificate signed by unknown authority"),
             Refusal::Unknown(Some(hint)) => {
                 write!(f, "x509: certificate signed by unknown authority (possibly because of: {hint})")
@@ -162,8 +164,11 @@ impl Trust {
             refusal: None,
         };
         let is_trusted_itself = self.roots.iter().any(|root| root.der == presented.der);
-        let is_trusted =
-            if is_trusted_itself { search.accepts_chain(&[&presented]) } else { search.extend_chain(&mut vec![&presented]) };
+        let is_trusted = if is_trusted_itself {
+            search.accepts_chain(&[&presented])
+        } else {
+            search.extend_chain(&mut vec![&presented])
+        };
         match (is_trusted, search.refusal, search.hint) {
             (true, ..) => Ok(presented),
             (false, Some(refusal), _) => Err(refusal),

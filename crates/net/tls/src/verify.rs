@@ -65,7 +65,9 @@ impl Rules {
             let others: Vec<CertificateDer<'_>> = known.chain(others.iter().cloned()).collect();
             clients.trust.check(presented, &others, Use::Client, UnixTime::now()).is_ok()
         };
-        is_listed || Certificate::read(presented).is_ok_and(is_machine_certificate) || !clients.is_some_and(is_accepted_as_client)
+        is_listed
+            || Certificate::read(presented).is_ok_and(is_machine_certificate)
+            || !clients.is_some_and(is_accepted_as_client)
     }
 
     fn check(
@@ -115,8 +117,11 @@ impl RefusalSlot {
             let error = Error::from(&refusal);
             let message = refusal.to_string();
             let is_x509_error = message.starts_with("x509: ");
-            *self.0.lock() =
-                Some(if is_x509_error { format!("tls: failed to verify certificate: {message}") } else { message });
+            *self.0.lock() = Some(if is_x509_error {
+                format!("tls: failed to verify certificate: {message}")
+            } else {
+                message
+            });
             error
         })
     }

@@ -64,7 +64,7 @@ mod thread_times;
 mod traffic;
 mod upload;
 
-pub use connections::{Connections, QueueSender, Port, Queue, queue};
+pub use connections::{Connections, Port, Queue, QueueSender, queue};
 pub use handler::{Client, GrpcRequest, Protocols, Reply, RequestHandler};
 pub use head_timeout::OpenRequest;
 pub use http_limits::Http2;

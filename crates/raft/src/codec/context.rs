@@ -97,7 +97,11 @@ impl ReadContext {
             }
             ReadContext::Recovery(request) => put(&mut out, RECOVERY, [*request]),
             ReadContext::LogEndQuery { voters, request, last_term } => {
-                put(&mut out, LOG_END_QUERY, voters.iter().flat_map(|side| side.iter().map(|id| id.0).chain([0])));
+                put(
+                    &mut out,
+                    LOG_END_QUERY,
+                    voters.iter().flat_map(|side| side.iter().map(|id| id.0).chain([0])),
+                );
                 put(&mut out, RECOVERY, [*request]);
                 put(&mut out, b"", last_term.map(|term| term.0));
             }
@@ -108,7 +112,9 @@ impl ReadContext {
 
     pub(crate) fn decode(context: &Context) -> ReadContext {
         let rest = &mut &context[..];
-        take_read(rest).filter(|_| rest.is_empty()).unwrap_or_else(|| ReadContext::Opaque(Context::clone(context)))
+        take_read(rest)
+            .filter(|_| rest.is_empty())
+            .unwrap_or_else(|| ReadContext::Opaque(Context::clone(context)))
     }
 }
 
@@ -119,7 +125,11 @@ fn take_read(rest: &mut &[u8]) -> Option<ReadContext> {
     if let Some([]) = take(rest, LOG_END_QUERY) {
         let voters = [take_voters(rest), take_voters(rest)];
         let [request] = take(rest, RECOVERY)?;
-        return Some(ReadContext::LogEndQuery { voters, request, last_term: take(rest, b"").map(|[term]| Term(term)) });
+        return Some(ReadContext::LogEndQuery {
+            voters,
+            request,
+            last_term: take(rest, b"").map(|[term]| Term(term)),
+        });
     }
     let [incarnation, number] = take(rest, b"")?;
     let confirmation = take(rest, CONFIRMS).map(|[requester, term]| (NodeId(requester), Term(term)));

@@ -9,7 +9,7 @@ use crate::planted;
 use crate::progress::Progress;
 use crate::quorum::{Verdict, majority, reached_jointly, verdict_jointly};
 use crate::raft::Raft;
-use crate::read::{Requester, ReadQueue};
+use crate::read::{ReadQueue, Requester};
 use crate::ready::{DropReason, ReadOutcome};
 use crate::state::State;
 use crate::timing::{Latency, VoteDelay};

@@ -81,7 +81,9 @@ impl Leader {
             let terms = state.log.history().and_then(|history| history.terms(progress.compared));
             let context = match (self.reads.context(), terms) {
                 (None, None) => Context::default(),
-                (round, terms) => HeartbeatContext::Round { number: round.unwrap_or(0), terms, synced: None }.encode(),
+                (round, terms) => {
+                    HeartbeatContext::Round { number: round.unwrap_or(0), terms, synced: None }.encode()
+                }
             };
             let body = Body::Heartbeat { commit, context };
             state.out.messages.push(crate::Message { to: *id, from: me, term, body });

@@ -232,8 +232,8 @@ impl<M: Member> World<M> {
     fn start(&mut self, id: NodeId) -> Result<(), String> {
         let home = self.home(id);
         fs::create_dir_all(&home).map_err(|error| format!("{}: {error}", home.display()))?;
-        let mut member =
-            M::start(id, &INITIAL_MEMBERS, &home).map_err(|error| format!("member {id} does not start: {error}"))?;
+        let mut member = M::start(id, &INITIAL_MEMBERS, &home)
+            .map_err(|error| format!("member {id} does not start: {error}"))?;
         let seed = self.rng.next();
         let catch_up = 1 + self.rng.below(20);
         member.raft().simulate(seed, catch_up, Witness::new(home));

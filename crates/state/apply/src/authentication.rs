@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::etcdserverpb::InternalAuthenticateRequest;
-use auth::{Revocation, Error};
+use auth::{Error, Revocation};
 
 use crate::command::Authentication;
 use crate::machine::Machine;
@@ -42,17 +42,21 @@ impl Machine {
             A::Status => Ok(AuthReply::Status { enabled: auth.is_enabled(), revision: auth.revision() }),
             A::Enable => auth.change(|store| done(store.enable().map(drop))),
             A::Disable => {
-                let revocation = |was_on: &bool| if *was_on { Revocation::AllTokens } else { Revocation::Nothing };
+                let revocation =
+                    |was_on: &bool| if *was_on { Revocation::AllTokens } else { Revocation::Nothing };
                 auth.change_and_revoke(|store| store.disable(), revocation);
                 Ok(AuthReply::Done)
             }
             A::UserAdd(request) => auth.change(|store| done(store.add_user(request))),
             A::UserDelete(request) => {
-                done(auth.change_and_revoke(|store| store.delete_user(&request.name), revocation_of(&request.name)))
+                done(auth.change_and_revoke(
+                    |store| store.delete_user(&request.name),
+                    revocation_of(&request.name),
+                ))
             }
-            A::UserChangePassword(request) => {
-                done(auth.change_and_revoke(|store| store.change_password(request), revocation_of(&request.name)))
-            }
+            A::UserChangePassword(request) => done(
+                auth.change_and_revoke(|store| store.change_password(request), revocation_of(&request.name)),
+            ),
             A::UserGrantRole(request) => {
                 auth.change(|store| done(store.grant_role(&request.user, &request.role)))
             }

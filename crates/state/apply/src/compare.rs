@@ -30,7 +30,11 @@ fn holds(reader: &impl Reader, compare: &Compare) -> Result<bool, ReadFailure> {
     let needs_value = CompareTarget::try_from(compare.target) == Ok(CompareTarget::Value);
     let holds_without_keys = || !needs_value && holds_for_key(compare, &KeyValue::default());
     let mut remaining = match KeyRange::from_request(&compare.key, &compare.range_end) {
-        KeyRange::Key(key) => return Ok(reader.read_key(&key, needs_value)?.map_or_else(holds_without_keys, |kv| holds_for_key(compare, &kv))),
+        KeyRange::Key(key) => {
+            return Ok(reader
+                .read_key(&key, needs_value)?
+                .map_or_else(holds_without_keys, |kv| holds_for_key(compare, &kv)));
+        }
         range => range,
     };
     let mut is_first = true;

@@ -11,13 +11,13 @@ use backend::{Backend, Table, TableOp, Target};
 use bytes::Bytes;
 use raft::{ConfState, Entry, EntryKind, Index, NodeId, Snapshot, SnapshotMeta, Term};
 
-use crate::cluster::{self, CLUSTER_VERSION, Cluster, DOWNGRADE, ChangeError};
+use crate::cluster::{self, CLUSTER_VERSION, ChangeError, Cluster, DOWNGRADE};
 use crate::command::{self, Command};
-use crate::undecided_conf_changes::{Correction, UndecidedConfChanges, Evidence, is_promotion};
 use crate::machine::{not_understood, read_change};
 use crate::member::{Downgrade, from_json};
 use crate::rejection::Failure;
 use crate::snapshot::position;
+use crate::undecided_conf_changes::{Correction, Evidence, UndecidedConfChanges, is_promotion};
 use crate::{v2, v2_store};
 
 /// What etcd's database records about the members.
@@ -165,7 +165,12 @@ impl Membership {
                 let change = read(entry)?;
                 let correction = match is_promotion(&change) && refuses_promotion(change.change.node.0) {
                     true => Some(Correction::refusal(entry, change.id)),
-                    false => self.undecided_conf_changes.correct(&self.cluster, entry, allows_one(change.change.node.0), query_evidence),
+                    false => self.undecided_conf_changes.correct(
+                        &self.cluster,
+                        entry,
+                        allows_one(change.change.node.0),
+                        query_evidence,
+                    ),
                 };
                 let corrected = correction.map(Correction::into_entry);
                 match self.cluster.change(&corrected.as_ref().map_or(Ok(change), read)?) {

@@ -14,7 +14,7 @@ use api::raft_request;
 use backend::Table;
 use raft::{Entry, EntryKind};
 
-use crate::cluster::{Cluster, ChangeError};
+use crate::cluster::{ChangeError, Cluster};
 use crate::command::{self, Command, Request};
 use crate::extensions::lineage::Fence;
 use crate::extensions::tenancy::TenancyChange;

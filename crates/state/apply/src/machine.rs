@@ -21,7 +21,7 @@ use prost::Message;
 use raft::{Change, ChangeKind, ConfChange, ConfState, Entry, EntryKind, Index, NodeId, SnapshotMeta, Term};
 
 use crate::alarms::Alarms;
-use crate::cluster::{Cluster, ChangeError};
+use crate::cluster::{ChangeError, Cluster};
 use crate::command;
 use crate::permission;
 use crate::quota::{Quota, RECORD_NUMBERS};
@@ -336,7 +336,9 @@ pub enum UnsupportedEntry {
 pub fn admit(entry: &Entry, cluster: &Cluster) -> Result<(), UnsupportedEntry> {
     match entry.kind {
         EntryKind::Normal if entry.data.is_empty() => Ok(()),
-        EntryKind::Normal => command::read(&entry.data).and_then(|request| request.command.fits_etcd()).map_err(UnsupportedEntry::Request),
+        EntryKind::Normal => command::read(&entry.data)
+            .and_then(|request| request.command.fits_etcd())
+            .map_err(UnsupportedEntry::Request),
         EntryKind::ConfChange => match cluster.clone().change(&read_change(&entry.data)?) {
             Ok(_) | Err(ChangeError::Rejected(_)) => Ok(()),
             Err(ChangeError::NotUnderstood(what)) => Err(UnsupportedEntry::ChangeContent(what)),
@@ -359,11 +361,10 @@ fn no_change(id: u64) -> ConfChange {
 /// # Errors
 /// What this version cannot read.
 pub fn read_change(data: &[u8]) -> Result<ConfChange, UnsupportedEntry> {
-    let change = api::raftpb::ConfChange::decode(data)
-        .map_err(|_| UnsupportedEntry::ChangeEncoding)?;
+    let change = api::raftpb::ConfChange::decode(data).map_err(|_| UnsupportedEntry::ChangeEncoding)?;
     let number = change.r#type.unwrap_or_default();
-    let kind = api::raftpb::ConfChangeType::try_from(number)
-        .map_err(|_| UnsupportedEntry::ChangeType(number))?;
+    let kind =
+        api::raftpb::ConfChangeType::try_from(number).map_err(|_| UnsupportedEntry::ChangeType(number))?;
     let kind = match kind {
         api::raftpb::ConfChangeType::ConfChangeAddNode => ChangeKind::AddNode,
         api::raftpb::ConfChangeType::ConfChangeRemoveNode => ChangeKind::RemoveNode,

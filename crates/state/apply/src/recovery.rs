@@ -98,13 +98,18 @@ mod tests {
             for surviving in [Surviving::Nothing, Surviving::Entries, Surviving::State] {
                 for bits in 0..8 {
                     let [is_explicit, has_every_write, is_fenced] = [1, 2, 4].map(|bit| bits & bit != 0);
-                    let facts = RecoveryFacts { recovery_kind, surviving, is_explicit, has_every_write, is_fenced };
+                    let facts =
+                        RecoveryFacts { recovery_kind, surviving, is_explicit, has_every_write, is_fenced };
                     let decision = decide(facts);
-                    let continues = matches!(decision, RecoveryDecision::Continue | RecoveryDecision::RaiseRevision);
+                    let continues =
+                        matches!(decision, RecoveryDecision::Continue | RecoveryDecision::RaiseRevision);
                     let drops = surviving != Surviving::Nothing;
                     let lifts_fence = recovery_kind == Export && is_fenced;
                     assert_eq!(continues, is_explicit || !(drops || lifts_fence), "{facts:?}");
-                    assert!(decision != RecoveryDecision::TakeEntries || surviving == Surviving::Entries, "{facts:?}");
+                    assert!(
+                        decision != RecoveryDecision::TakeEntries || surviving == Surviving::Entries,
+                        "{facts:?}"
+                    );
                     if continues && !matches!(recovery_kind, EmptyStart | Export) {
                         let may_repeat = drops || !has_every_write || recovery_kind == Restore;
                         assert_eq!(decision == RecoveryDecision::RaiseRevision, may_repeat, "{facts:?}");

@@ -53,7 +53,8 @@ impl StateSum {
 
     fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
         let id = pair(hash(table.name()), hash(key));
-        let new = value.and_then(|value| contents_hash(table, value)).map(|contents_hash| pair(id, contents_hash));
+        let new =
+            value.and_then(|value| contents_hash(table, value)).map(|contents_hash| pair(id, contents_hash));
         let old = match new {
             Some(new) => self.rows.insert(id, new),
             None => self.rows.remove(&id),

@@ -102,7 +102,10 @@ fn convert(etcd: &Etcd, database: &Etcd) -> [Result<Membership, String>; 2] {
     included.iter().for_each(|entry| _ = members.follow(entry, &stored).unwrap());
     let at_database = members.clone().confirmed(&stored);
     behind.iter().for_each(|entry| _ = members.predict(entry, &stored, etcd.max_learners).unwrap());
-    [at_database.map_err(|error| error.to_string()), members.confirmed(&etcd.stored()).map_err(|error| error.to_string())]
+    [
+        at_database.map_err(|error| error.to_string()),
+        members.confirmed(&etcd.stored()).map_err(|error| error.to_string()),
+    ]
 }
 
 #[test]

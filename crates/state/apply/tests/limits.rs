@@ -11,7 +11,7 @@ use api::etcdserverpb::{
     AuthRoleAddRequest, AuthUserAddRequest, Compare, InternalRaftRequest, PutRequest, RangeRequest,
     RequestOp, TxnRequest,
 };
-use api::limits::{NAME_BYTES, TXN_RESPONSE_BYTES, TXN_DEPTH_IN_LOG, TXN_STACK_BYTES};
+use api::limits::{NAME_BYTES, TXN_DEPTH_IN_LOG, TXN_RESPONSE_BYTES, TXN_STACK_BYTES};
 use api::membershippb::ClusterVersionSetRequest;
 use api::mvccpb::KeyValue;
 use api::raftpb::{ConfChange, ConfChangeType};

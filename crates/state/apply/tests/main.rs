@@ -4,6 +4,7 @@
 mod against_model;
 mod authentication;
 mod cluster;
+mod conversion;
 mod golden;
 mod growth;
 mod limits;
@@ -15,5 +16,4 @@ mod replicas;
 mod snapshots;
 mod sums;
 mod support;
-mod conversion;
 mod tenancy;

@@ -46,7 +46,8 @@ fn a_difference_does_not_raise_the_alarm_again_after_it_was_disarmed() {
 #[test]
 fn the_order_of_permissions_does_not_change_the_checksum() {
     let [one, reordered, other] = [["b", "c"], ["c", "b"], ["b", "d"]].map(|revocation| {
-        let permissions = revocation.map(|end| Permission { perm_type: 0, key: "a".into(), range_end: end.into() });
+        let permissions =
+            revocation.map(|end| Permission { perm_type: 0, key: "a".into(), range_end: end.into() });
         let role = Role { name: "r".into(), key_permission: permissions.into() };
         let ops = vec![TableOp::put(Table::AuthRoles, "r", role.encode_to_vec())];
         let member = TestMember::new(Options::default());

@@ -116,13 +116,17 @@ impl Jwt {
         let given = |name: &str| {
             options.iter().find(|(known, value)| *known == name && !value.is_empty()).map(|(_, value)| *value)
         };
-        let ttl = given("ttl")
-            .map_or(Ok(TTL), |ttl| go_compat::duration::parse(ttl).map(i128::from).map_err(|_| JwtError::InvalidOptions))?;
-        let file = |name: &str| given(name).map(|path| read(path).map_err(|_| JwtError::InvalidOptions)).transpose();
+        let ttl = given("ttl").map_or(Ok(TTL), |ttl| {
+            go_compat::duration::parse(ttl).map(i128::from).map_err(|_| JwtError::InvalidOptions)
+        })?;
+        let file =
+            |name: &str| given(name).map(|path| read(path).map_err(|_| JwtError::InvalidOptions)).transpose();
         let (public, private) = (file("pub-key")?, file("priv-key")?);
         let (public, private) = (public.filter(|key| !key.is_empty()), private.filter(|key| !key.is_empty()));
-        let method =
-            METHODS.iter().find(|method| Some(method.name) == given("sign-method")).ok_or(JwtError::InvalidOptions)?;
+        let method = METHODS
+            .iter()
+            .find(|method| Some(method.name) == given("sign-method"))
+            .ok_or(JwtError::InvalidOptions)?;
         let (kind, algorithm) = match method.family {
             Family::Hmac(algorithm) => {
                 let key = ring::hmac::Key::new(algorithm, &private.ok_or(JwtError::MissingKey)?);
@@ -155,7 +159,11 @@ impl Jwt {
         {
             return Err(JwtError::KeyMismatch);
         }
-        let known = private.as_ref().map(|private| private.public().clone()).or(public).ok_or(JwtError::MissingKey)?;
+        let known = private
+            .as_ref()
+            .map(|private| private.public().clone())
+            .or(public)
+            .ok_or(JwtError::MissingKey)?;
         let signer = private.map(|private| Signer::Pair(private, algorithm));
         let verifier = Verifier::Pair(known, algorithm, VerifiedSignatures::default());
         Ok(Jwt(Arc::new(Inner { method, signer, verifier, ttl })))

@@ -38,7 +38,6 @@
 #![forbid(unsafe_code)]
 
 mod caller;
-mod revoked_tokens;
 mod error;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
@@ -46,6 +45,7 @@ mod identity;
 mod jwt;
 mod plain_password;
 mod range;
+mod revoked_tokens;
 mod shared;
 mod store;
 mod token;

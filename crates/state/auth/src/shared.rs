@@ -8,9 +8,9 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 
 use crate::caller::Caller;
-use crate::revoked_tokens::RevokedTokens;
 use crate::error::Error;
 use crate::identity::Identity;
+use crate::revoked_tokens::RevokedTokens;
 use crate::store::Store;
 use crate::token::SimpleTokens;
 
@@ -55,7 +55,14 @@ impl Auth {
         let tokens = Mutex::new(SimpleTokens::new(token_ttl));
         let revoked_tokens = RwLock::new(RevokedTokens::all_before(store.revision()));
         let changes = AtomicU64::new(0);
-        Auth(Arc::new(Inner { store: RwLock::new(store), tokens, revoked_tokens, enabled, revision, changes }))
+        Auth(Arc::new(Inner {
+            store: RwLock::new(store),
+            tokens,
+            revoked_tokens,
+            enabled,
+            revision,
+            changes,
+        }))
     }
 
     /// Whether authentication is on.
@@ -118,7 +125,9 @@ impl Auth {
             *old = store;
             is_changed
         };
-        self.change_and_revoke(replaced, |is_changed| if *is_changed { Revocation::AllTokens } else { Revocation::Nothing });
+        self.change_and_revoke(replaced, |is_changed| {
+            if *is_changed { Revocation::AllTokens } else { Revocation::Nothing }
+        });
     }
 
     /// Whether a caller's signed token was revoked before its expiry.

@@ -227,7 +227,8 @@ fn keys_of_all_forms_sign_tokens() {
         let warns = signs.weakness().is_some_and(|warning| warning.contains("not constant-time"));
         assert_eq!(warns, private.starts_with("rsa"), "{private}");
     }
-    let locked = Jwt::new(&[("sign-method", "ES256"), ("priv-key", "locked.key")], data).unwrap_err().to_string();
+    let locked =
+        Jwt::new(&[("sign-method", "ES256"), ("priv-key", "locked.key")], data).unwrap_err().to_string();
     assert!(locked.contains("locked.key") && locked.contains("openssl pkey"), "{locked}");
 }
 
@@ -250,7 +251,9 @@ fn damaged_keys_are_refused() {
                     continue;
                 }
                 match Jwt::new(&pair, |name| if name == file { Ok(changed.clone()) } else { read(name) }) {
-                    Err(error) => assert!(error.to_string().ends_with("keys don't match"), "{file} at {at}: {error}"),
+                    Err(error) => {
+                        assert!(error.to_string().ends_with("keys don't match"), "{file} at {at}: {error}")
+                    }
                     Ok(jwt) => {
                         let token = jwt.sign("ann", 7, NOW).unwrap_or_default();
                         assert!(checks.caller(&token, NOW).is_some(), "{file} at {at}");

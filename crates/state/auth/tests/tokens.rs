@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use api::authpb::UserAddOptions;
 use api::etcdserverpb::{AuthUserAddRequest, AuthUserChangePasswordRequest};
-use auth::{Auth, Caller, Revocation, Error, SimpleTokens, Store, hash_plain_password};
+use auth::{Auth, Caller, Error, Revocation, SimpleTokens, Store, hash_plain_password};
 
 const NOW: Duration = Duration::from_secs(1);
 
@@ -30,7 +30,8 @@ fn change_password(auth: &Auth, name: &str) {
     let hashed_password = "b3RoZXI=".to_owned();
     let change =
         AuthUserChangePasswordRequest { name: name.to_owned(), hashed_password, ..Default::default() };
-    let changed = auth.change_and_revoke(|store| store.change_password(&change), |_| Revocation::TokensOf(name));
+    let changed =
+        auth.change_and_revoke(|store| store.change_password(&change), |_| Revocation::TokensOf(name));
     changed.unwrap();
 }
 
@@ -46,7 +47,9 @@ fn a_snapshot_with_changed_users_revokes_all_tokens() {
     behind.replace(ahead.read(Store::clone));
     assert!(!known(&behind));
     let signed = Caller { user: "ann".to_owned(), revision: ahead.revision() - 1 };
-    assert!(behind.is_revoked(&signed) && !behind.is_revoked(&Caller { revision: ahead.revision(), ..signed }));
+    assert!(
+        behind.is_revoked(&signed) && !behind.is_revoked(&Caller { revision: ahead.revision(), ..signed })
+    );
 }
 
 #[test]

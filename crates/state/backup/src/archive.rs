@@ -12,6 +12,7 @@ use time_index::{Moment, periods};
 use crate::catalog::{RECHECK, damage_note};
 use crate::checksum::Checksum;
 use crate::codec::{Decoder, Encoder, Sink};
+use crate::encryption::Keys;
 use crate::error::Error;
 use crate::increment::{Increment, Outline};
 use crate::location::Guard;
@@ -20,7 +21,6 @@ use crate::manifest::{
     cluster_folder, hex,
 };
 use crate::objects::{Objects, Pieces};
-use crate::encryption::Keys;
 
 /// The size of the pieces of an upload. The parts of a multipart upload are multiples of it.
 const PIECE: usize = 128 << 10;

@@ -15,12 +15,14 @@ use std::sync::Arc;
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::legacy;
-use crate::manifest::{FULLS, Id, IncrementName, LOGS, Listed, MANIFESTS, Manifest, ManifestName, Owner, PUBLISHED};
+use crate::manifest::{
+    FULLS, Id, IncrementName, LOGS, Listed, MANIFESTS, Manifest, ManifestName, Owner, PUBLISHED,
+};
 use crate::objects::Object;
 use crate::planted::{Fault, is_planted};
 use crate::segments;
 use crate::segments::Base;
-use crate::tail::{TailNoteName, Tail};
+use crate::tail::{Tail, TailNoteName};
 use crate::timeline::Timeline;
 
 /// How often a reader lists again because manifests were replaced while it read them.
@@ -197,7 +199,8 @@ impl Catalog {
     ) -> Result<Catalog, Error> {
         let written = list_files(archive, MANIFESTS).await?;
         let files: BTreeSet<&String> = markers.keys().chain(written.keys()).collect();
-        let mut names: Vec<ManifestName> = files.into_iter().filter_map(|file| ManifestName::parse(file)).collect();
+        let mut names: Vec<ManifestName> =
+            files.into_iter().filter_map(|file| ManifestName::parse(file)).collect();
         legacy::assign_timelines(&mut names);
         names.sort_by_key(|name| (name.writer, name.rank()));
         let (pruned, names) = names.into_iter().partition(|name| {
@@ -303,7 +306,8 @@ impl Catalog {
             };
             let entries = self.entries.iter().filter(is_own).cloned().collect();
             let timeline = Timeline::new(id, end.clone(), entries, !self.is_replaced(end));
-            let is_competitor = |other: &&CatalogEntry| self.are_concurrent(end, other) && !self.is_retired(&other.name);
+            let is_competitor =
+                |other: &&CatalogEntry| self.are_concurrent(end, other) && !self.is_retired(&other.name);
             Timeline {
                 is_retired: self.is_retired(&end.name),
                 has_competitor: ends.iter().any(is_competitor),
@@ -352,8 +356,9 @@ impl Catalog {
 
     /// The broken manifests that may be the newest: no readable one follows them.
     pub(crate) fn broken_heads(&self) -> impl Iterator<Item = &(ManifestName, String)> {
-        let is_head =
-            |name: &ManifestName| !self.is_retired(name) && !self.entries.iter().any(|entry| entry.follows(name));
+        let is_head = |name: &ManifestName| {
+            !self.is_retired(name) && !self.entries.iter().any(|entry| entry.follows(name))
+        };
         self.broken.iter().filter(move |(name, _)| is_head(name))
     }
 

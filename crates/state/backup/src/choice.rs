@@ -10,11 +10,11 @@ use time_index::{Moment, time_text, unix_time};
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog};
 use crate::changes::Changes;
+use crate::encryption::Keys;
 use crate::error::Error;
 use crate::manifest::Id;
 use crate::objects::Objects;
 use crate::relatives::Relatives;
-use crate::encryption::Keys;
 use crate::search::{HEARTBEAT, RestorePoint, Until, Wanted, settle};
 
 /// The folder or bucket of the backups, and their keys.

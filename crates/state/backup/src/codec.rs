@@ -6,9 +6,9 @@
 use bolt::digest::Digest;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
+use crate::encryption::{Decryptor, Encryptor, Key, Keys};
 use crate::error::Error;
 use crate::manifest::{Stored, hex};
-use crate::encryption::{Key, Keys, Decryptor, Encryptor};
 
 /// The uncompressed bytes of a frame.
 const FRAME: usize = 1 << 20;

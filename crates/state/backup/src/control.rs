@@ -186,7 +186,10 @@ impl Control {
         self.request(|state| &mut state.flushes).await
     }
 
-    async fn request<T>(&self, queue: impl FnOnce(&mut State) -> &mut Vec<Reply<T>>) -> Result<T, RequestError> {
+    async fn request<T>(
+        &self,
+        queue: impl FnOnce(&mut State) -> &mut Vec<Reply<T>>,
+    ) -> Result<T, RequestError> {
         let (reply, result) = oneshot::channel();
         match &mut *self.state.lock() {
             State { fault: Some(fault), .. } => return Err(RequestError::WriterExited(fault.clone())),

@@ -21,11 +21,11 @@ use prost::Message as _;
 use raft::{Entry, EntryKind};
 
 use crate::archive::Archive;
+use crate::budget::Budget;
 use crate::changes::Changes;
 use crate::error::Error;
 use crate::planted::{Fault, is_planted};
 use crate::replay::{LoadedFull, Progress, Replay, read_pairs};
-use crate::budget::Budget;
 use crate::search::{Reached, RestorePoint, Search, Until, Wanted, find};
 use crate::timeline::Route;
 

@@ -77,7 +77,8 @@ impl FolderChecks {
         let listed = archive.objects.list_after(PUBLISHED, from.trim_end_matches(".json")).await?;
         let files = || listed.iter().filter_map(|object| object.name.rsplit('/').next());
         let is_known = |file| {
-            ManifestName::parse(file).is_some_and(|name| name.writer == writer) || self.markers.contains_key(file)
+            ManifestName::parse(file).is_some_and(|name| name.writer == writer)
+                || self.markers.contains_key(file)
         };
         if !files().any(|file| file == own) || !files().all(is_known) {
             (self.audit_due, self.scan_until) = (now, None);

@@ -166,8 +166,11 @@ struct Requests {
 #[async_trait]
 impl HttpService for Requests {
     async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let stall_timeout =
-            self.connector.stall_timeout.max(if is_completion(&request) { COMPLETION } else { Duration::ZERO });
+        let stall_timeout = self.connector.stall_timeout.max(if is_completion(&request) {
+            COMPLETION
+        } else {
+            Duration::ZERO
+        });
         let length = request.body().content_length();
         let sending = Duration::from_secs((length.min(BUFFERED) / MIN_BYTES_PER_SECOND) as u64);
         let metadata = METADATA.iter().find(|(path, _)| request.uri().path().starts_with(path));
@@ -184,7 +187,8 @@ impl HttpService for Requests {
         let progress = Arc::new(Notify::new());
         let request =
             request.map(|body| Upload { body, rest: Bytes::new(), length, progress: Arc::clone(&progress) });
-        let response = while_progressing(self.client.request(request), &progress, stall_timeout + sending).await;
+        let response =
+            while_progressing(self.client.request(request), &progress, stall_timeout + sending).await;
         let response = response.ok_or_else(timed_out).and_then(|response| response.map_err(failure));
         if let Some((_, advice)) = metadata
             && response.as_ref().map_or(true, |response| response.status() == StatusCode::NOT_FOUND)

@@ -48,7 +48,8 @@ pub(crate) fn follows(own: &ManifestName, other: &ManifestName) -> bool {
 
 /// Whether a later leader of the first release may have pruned a missing manifest, and left its marker.
 pub(crate) fn may_have_pruned(entries: &[CatalogEntry], missing: &ManifestName) -> bool {
-    let is_later = |own: &ManifestName| own.is_legacy && (own.history, own.full) > (missing.history, missing.full);
+    let is_later =
+        |own: &ManifestName| own.is_legacy && (own.history, own.full) > (missing.history, missing.full);
     entries.iter().any(|entry| is_later(&entry.name))
 }
 

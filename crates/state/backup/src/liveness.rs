@@ -10,7 +10,7 @@ use time_index::unix_time;
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog, RECHECK};
 use crate::error::Error;
-use crate::manifest::{Id, Member, ManifestName, PUBLISHED, digest};
+use crate::manifest::{Id, ManifestName, Member, PUBLISHED, digest};
 use crate::search::HEARTBEAT;
 use crate::session::IDLE_HEARTBEAT;
 use crate::timeline::Timeline;
@@ -88,8 +88,10 @@ pub(crate) async fn await_sign(
     }
     let known = before.signs_of_life();
     let idle_wait = before.idle_manifest_in().clamp(HEARTBEAT, IDLE_HEARTBEAT + HEARTBEAT);
-    request_and_wait(archive, &before.request_suffix(), idle_wait, on_wait, |now| !now.signs_of_life().is_subset(&known))
-        .await
+    request_and_wait(archive, &before.request_suffix(), idle_wait, on_wait, |now| {
+        !now.signs_of_life().is_subset(&known)
+    })
+    .await
 }
 
 /// Whether a manifest continues the timeline after `end` within the time that a running leader needs for that.

@@ -2,11 +2,11 @@
 
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog};
+use crate::encryption::Keys;
 use crate::error::Error;
 use crate::liveness::await_sign;
 use crate::manifest::Id;
 use crate::objects::Objects;
-use crate::encryption::Keys;
 use crate::search::HEARTBEAT;
 use crate::{Moment, time_text};
 

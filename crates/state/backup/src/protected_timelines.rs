@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use apply::recovery::{self, RecoveryFacts, Surviving, RecoveryDecision, RecoveryKind};
+use apply::recovery::{self, RecoveryDecision, RecoveryFacts, RecoveryKind, Surviving};
 use futures_util::future::join_all;
 
 use crate::archive::Archive;
@@ -93,7 +93,11 @@ pub(crate) fn check_choice(timelines: &[Timeline], chosen: &Timeline, wanted: Wa
 ///
 /// # Errors
 /// No such backups were found, but a part of the store could not be read.
-pub async fn own_backups(store: &Store, cluster: u64, initial_members: &[Member]) -> Result<Option<String>, Error> {
+pub async fn own_backups(
+    store: &Store,
+    cluster: u64,
+    initial_members: &[Member],
+) -> Result<Option<String>, Error> {
     // A missing directory is normal for a new cluster, since the first leader creates it.
     if store.root.place().await? == Place::Missing {
         return Ok(None);
@@ -105,7 +109,13 @@ pub async fn own_backups(store: &Store, cluster: u64, initial_members: &[Member]
         let Ok(catalog) = catalog.map_err(|error| failure = Some(error)) else { continue };
         let timelines = catalog.timelines();
         let is_own = |one: &&Timeline| archive.cluster == cluster || one.has_one_of(initial_members);
-        found.extend(catalog.protected_timelines(&timelines).into_iter().filter(is_own).map(|one| (one.id, one.last())));
+        found.extend(
+            catalog
+                .protected_timelines(&timelines)
+                .into_iter()
+                .filter(is_own)
+                .map(|one| (one.id, one.last())),
+        );
     }
     let Some(newest) = found.values().max_by_key(|end| end.time) else {
         return failure.map_or(Ok(None), Err);

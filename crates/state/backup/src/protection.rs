@@ -15,11 +15,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog};
+use crate::encryption::Keys;
 use crate::error::Error;
 use crate::manifest::{Manifest, Parent};
 use crate::planted::{Fault, is_planted};
 use crate::retention::Retention;
-use crate::encryption::Keys;
 use crate::source::{DataOrigin, Source};
 use crate::timeline::Timeline;
 

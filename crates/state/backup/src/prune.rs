@@ -15,7 +15,8 @@ use time_index::Moment;
 
 use crate::archive::Archive;
 use crate::catalog::{
-    Cache, Catalog, DAMAGED, DELETED, CatalogEntry, NO_INCREMENTS, RECHECK, RETIRED, damage_note, parse_beginning,
+    Cache, Catalog, CatalogEntry, DAMAGED, DELETED, NO_INCREMENTS, RECHECK, RETIRED, damage_note,
+    parse_beginning,
 };
 use crate::error::Error;
 use crate::liveness::is_written_again;
@@ -23,7 +24,7 @@ use crate::manifest::{Full, Id, Manifest, ManifestName, PUBLISHED, first_index};
 use crate::planted::{Fault, is_planted};
 use crate::retention::{Dated, Retention};
 use crate::search::{HEARTBEAT, Until, Wanted, choose};
-use crate::tail::{TailNoteName, Tail};
+use crate::tail::{Tail, TailNoteName};
 use crate::timeline::{Defects, Timeline};
 use crate::times::Uptime;
 
@@ -168,7 +169,8 @@ impl Surplus {
                     && timeline.end.follows(name)
                     && Some(name.full) < oldest
             };
-            groups.extend(catalog.broken.iter().map(|(name, _)| name).filter(is_old).map(ManifestName::group));
+            groups
+                .extend(catalog.broken.iter().map(|(name, _)| name).filter(is_old).map(ManifestName::group));
         }
         fulls.dedup();
         Ok(Surplus { catalog, cache, sweeps: true, fulls, groups, damage: checks.damage, lost })
@@ -188,7 +190,9 @@ impl Surplus {
             catalog.entries.iter().filter(is_meant).map(|entry| entry.name.group()).collect();
         // The full backup of a broken manifest is unknown, so such a manifest is selected by its own name.
         let broken = catalog.broken.iter().map(|(broken, _)| broken);
-        groups.extend(broken.filter(|broken| broken.file == name || broken.path() == name).map(ManifestName::group));
+        groups.extend(
+            broken.filter(|broken| broken.file == name || broken.path() == name).map(ManifestName::group),
+        );
         if groups.is_empty() {
             return Err(Error::Settings(format!(
                 "there is no full backup {name:?}; `cairn backup list` shows the names"
@@ -434,7 +438,11 @@ fn objects_of<'a>(entries: impl Iterator<Item = &'a CatalogEntry>) -> impl Itera
 ///
 /// A marker that is not there yet may still arrive, and would then report its manifest as lost. So such a manifest is deleted
 /// only after a tombstone was written.
-pub(crate) async fn delete_manifests(archive: &Archive, catalog: &Catalog, wanted: &[&ManifestName]) -> Removed {
+pub(crate) async fn delete_manifests(
+    archive: &Archive,
+    catalog: &Catalog,
+    wanted: &[&ManifestName],
+) -> Removed {
     let (mut names, mut unwritten) = (Vec::new(), None);
     for &name in wanted {
         let tombstone = format!("{}{DELETED}", name.file);

@@ -23,12 +23,12 @@ use tempfile::{NamedTempFile, TempDir};
 use time_index::Moment;
 
 use crate::archive::Archive;
+use crate::budget::Budget;
 use crate::changes::{Changes, Summary};
 use crate::error::Error;
 use crate::extract::request_of;
 use crate::manifest::{Full, Part};
 use crate::observer::{self, Observer, Written};
-use crate::budget::Budget;
 use crate::search::{Reached, RestorePoint, Search, Wanted};
 use crate::timeline::{Route, Target};
 use crate::write_behind::{COMPACTION_ROWS, WriteBehind};
@@ -65,7 +65,8 @@ pub async fn rebuild(
 ) -> Result<(RestorePoint, Rebuilt), Error> {
     let mut rows = None;
     let (found, work) = by_any_route(archive, wanted, scratch, async |route, work| {
-        let base = LoadedFull::download(archive, &route.full, work, options, Budget::Unlimited, progress).await?;
+        let base =
+            LoadedFull::download(archive, &route.full, work, options, Budget::Unlimited, progress).await?;
         if route.log.is_empty() {
             return base.close().map(|()| at_full(route));
         }
@@ -243,7 +244,8 @@ impl<'a> LoadedFull<'a> {
         // A snapshot's pages are at least half full, so the store needs at least half its size. The store checks the free space again while it grows.
         backend.file().check_room(full.size / 2).map_err(Error::local)?;
         let mut state = backend.begin_receiving(backend::Target::Beside).map_err(Error::local)?;
-        read_pairs(archive, full, budget, progress, |bucket, key, value| state.put(bucket, key, value)).await?;
+        read_pairs(archive, full, budget, progress, |bucket, key, value| state.put(bucket, key, value))
+            .await?;
         Ok(LoadedFull { path: Some(path), ..LoadedFull::new(full, backend, state)? })
     }
 
@@ -332,7 +334,8 @@ impl<'a> Replay<'a> {
         let backend = Backend::open(Storage::memory(), budget.options()).map_err(Error::local)?;
         let state = backend::Target::unnamed(file).and_then(|target| backend.begin_receiving(target));
         let mut state = state.map_err(Error::local)?;
-        read_pairs(archive, full, budget, progress, |bucket, key, value| state.put(bucket, key, value)).await?;
+        read_pairs(archive, full, budget, progress, |bucket, key, value| state.put(bucket, key, value))
+            .await?;
         Ok(Replay { space: Some(space), ..LoadedFull::new(full, backend, state)?.open(budget)? })
     }
 
@@ -395,7 +398,8 @@ impl<'a> Replay<'a> {
         let mut steps = self.budget.steps();
         self.budget.check_increments(log)?;
         let applied = log.iter().take_while(|part| part.last <= self.applied().index).count();
-        let mut increments = pin!(archive.read_increments(&log[applied..], self.budget.buffer_bytes() as u64));
+        let mut increments =
+            pin!(archive.read_increments(&log[applied..], self.budget.buffer_bytes() as u64));
         for (number, part) in log.iter().enumerate() {
             progress("applying", done, total);
             done += part.size;

@@ -104,7 +104,8 @@ impl Retention {
         let merged: Vec<Dated> =
             groups.iter().map(|group| Dated { time: group[0].time, ..group[group.len() - 1] }).collect();
         let expired = BTreeSet::from_iter(self.expired(&merged));
-        let group_of_each = groups.iter().enumerate().flat_map(|(number, group)| repeat_n(number, group.len()));
+        let group_of_each =
+            groups.iter().enumerate().flat_map(|(number, group)| repeat_n(number, group.len()));
         group_of_each.enumerate().filter(|(_, group)| expired.contains(group)).map(|(at, _)| at).collect()
     }
 
@@ -155,14 +156,23 @@ mod tests {
             // Each backup covers the time until the next one.
             let backups_at = |starts: &[usize]| -> Vec<Dated> {
                 let ends = starts[1..].iter().chain([&7]);
-                starts.iter().zip(ends).map(|(start, end)| dated(times[*start], times[7] - times[*end])).collect()
+                starts
+                    .iter()
+                    .zip(ends)
+                    .map(|(start, end)| dated(times[*start], times[7] - times[*end]))
+                    .collect()
             };
             let regular: Vec<usize> = (0..8).filter(|at| *at == 0 || random.below(2) == 0).collect();
             let mut all = backups_at(&Vec::from_iter(0..8));
             (0..8).for_each(|at| all[at].is_extra = !regular.contains(&at));
             let without_extras = retention.surplus(&backups_at(&regular));
-            let is_dropped = |at: &usize| without_extras.contains(&(regular.partition_point(|start| start <= at) - 1));
-            assert_eq!(retention.surplus(&all), Vec::from_iter((0..8).filter(is_dropped)), "{retention} {times:?}");
+            let is_dropped =
+                |at: &usize| without_extras.contains(&(regular.partition_point(|start| start <= at) - 1));
+            assert_eq!(
+                retention.surplus(&all),
+                Vec::from_iter((0..8).filter(is_dropped)),
+                "{retention} {times:?}"
+            );
         }
     }
 

@@ -11,8 +11,8 @@ use crate::changes::Changes;
 use crate::error::Error;
 use crate::manifest::{Id, Part};
 use crate::planted::{Fault, is_planted};
-use crate::protection::Protection;
 use crate::protected_timelines::check_choice;
+use crate::protection::Protection;
 use crate::timeline::{Defects, Route, Target, Timeline};
 use crate::times;
 
@@ -123,8 +123,9 @@ pub(crate) async fn settle(
         let uncertain = choose(&catalog, &timelines, wanted)
             .ok()
             .filter(|timeline| timeline.is_latest && !is_of_earlier_term(timeline, wanted.until));
-        let left =
-            uncertain.and_then(|timeline| timeline.newest().displaced_at).map_or(0, |at| at + HEARTBEAT - now);
+        let left = uncertain
+            .and_then(|timeline| timeline.newest().displaced_at)
+            .map_or(0, |at| at + HEARTBEAT - now);
         deadline = deadline.min(waited + left);
         if waited >= deadline {
             break;

@@ -118,7 +118,8 @@ impl Session {
             timeline.is_latest && !timeline.newest().closed && !timeline.end.name.is_legacy && !is_succeeded
         };
         let before = own.or(may_be_own);
-        let settle_seconds = if before.is_none_or(|timeline| timeline.newest().closed) { 0 } else { HEARTBEAT };
+        let settle_seconds =
+            if before.is_none_or(|timeline| timeline.newest().closed) { 0 } else { HEARTBEAT };
         let is_continued = |one: &&Timeline| own.map_or(one.is_latest, |own| own.id == one.id);
         let mut found = Protection::of_timelines(timelines.iter().filter(is_continued));
         if found.is_none() {

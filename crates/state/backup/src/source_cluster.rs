@@ -68,11 +68,16 @@ pub(crate) async fn monitor(source: &impl Source, archive: &Archive, control: &C
         for ancestor in ancestors.iter_mut().flatten() {
             let _ = ancestor.poll(source.elapsed()).await;
             running.extend(
-                ancestor.written_at.filter(|at| source.elapsed() < *at + MAX_SILENCE).and(ancestor.open.clone()),
+                ancestor
+                    .written_at
+                    .filter(|at| source.elapsed() < *at + MAX_SILENCE)
+                    .and(ancestor.open.clone()),
             );
         }
         let known = std::mem::replace(&mut control.state.lock().source_clusters, running.clone());
-        for source_cluster in running.iter().filter(|one| known.iter().all(|known| known.cluster != one.cluster)) {
+        for source_cluster in
+            running.iter().filter(|one| known.iter().all(|known| known.cluster != one.cluster))
+        {
             tracing::error!(
                 error = source_cluster.describe(archive.cluster),
                 "the original cluster, from whose backups this cluster was restored, is still running"
@@ -144,7 +149,10 @@ impl Ancestor {
         let open =
             catalog.latest().filter(|one| !one.newest().closed || catalog.successor(one).is_some()).last();
         let cluster = self.archive.cluster;
-        self.open =
-            open.map(|one| SourceCluster { cluster, timeline: one.id, members: one.newest().members.clone() });
+        self.open = open.map(|one| SourceCluster {
+            cluster,
+            timeline: one.id,
+            members: one.newest().members.clone(),
+        });
     }
 }

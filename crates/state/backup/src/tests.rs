@@ -11,11 +11,11 @@ mod first_release;
 mod jobs;
 mod losses;
 mod model;
-mod source_clusters;
 mod outages;
 mod protection;
 mod replay;
 mod revisions;
+mod source_clusters;
 mod stops;
 mod timelines_format;
 

@@ -87,7 +87,12 @@ impl Route {
 }
 
 impl Timeline {
-    pub(crate) fn new(id: Id, end: CatalogEntry, mut entries: Vec<CatalogEntry>, is_latest: bool) -> Timeline {
+    pub(crate) fn new(
+        id: Id,
+        end: CatalogEntry,
+        mut entries: Vec<CatalogEntry>,
+        is_latest: bool,
+    ) -> Timeline {
         entries.sort_by_key(|entry| {
             let Manifest { full, log, .. } = &*entry.manifest;
             (full.index, full.name.clone(), entry.name.last, entry.name == end.name, log.len())
@@ -102,7 +107,8 @@ impl Timeline {
 
     /// The longest manifest of each full backup, the oldest first.
     pub fn manifests(&self) -> impl DoubleEndedIterator<Item = &Manifest> {
-        let same_full = |one: &CatalogEntry, other: &CatalogEntry| one.manifest.full.name == other.manifest.full.name;
+        let same_full =
+            |one: &CatalogEntry, other: &CatalogEntry| one.manifest.full.name == other.manifest.full.name;
         self.entries.chunk_by(same_full).filter_map(<[CatalogEntry]>::last).map(|entry| &*entry.manifest)
     }
 

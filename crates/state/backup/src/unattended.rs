@@ -18,9 +18,9 @@ use crate::error::Error;
 use crate::liveness;
 use crate::manifest::{FULLS, Id, LOGS, Member, cluster_folder};
 use crate::planted::{Fault, is_planted};
+use crate::protected_timelines::check_choice;
 use crate::relatives::Relatives;
 use crate::search::{Until, Wanted, choose, find};
-use crate::protected_timelines::check_choice;
 
 /// The object by which a machine shows that it can write backups.
 const WRITE_TEST: &str = "write-test";

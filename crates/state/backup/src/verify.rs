@@ -7,13 +7,13 @@ use mvcc::HashKv;
 use time_index::time_text;
 
 use crate::archive::Archive;
+use crate::budget::Budget;
 use crate::catalog::{Catalog, damage_note};
 use crate::error::Error;
 use crate::manifest::{Id, Manifest, PUBLISHED};
 use crate::planted::{Fault, is_planted};
 use crate::prune::expired;
 use crate::replay::{Progress, Replay, cannot_write};
-use crate::budget::Budget;
 use crate::search::{Until, Wanted, choose, find};
 use crate::timeline::Target;
 

@@ -24,21 +24,21 @@ use crate::attempts::{Attempts, Job, Urgency};
 use crate::catalog::{Cache, Catalog, NO_INCREMENTS, damage_note};
 use crate::control::{Control, State, Status, conflict_text};
 use crate::drill;
+use crate::encryption::Key;
 use crate::error::Error;
+use crate::folder_checks::{FolderChecks, SCAN_PERIOD};
 use crate::gaps::Gap;
 use crate::location::Guard;
 use crate::manifest::{Full, Manifest};
 use crate::members;
-use crate::source_cluster;
 use crate::planted::{Fault, is_planted};
 use crate::prune::{GRACE, Surplus, delete_manifests};
 use crate::prune_schedule::{Next, PruneSchedule};
 use crate::retention::Retention;
 use crate::schedule::Schedule;
-use crate::encryption::Key;
 use crate::session::Session;
 use crate::source::{Source, fingerprint};
-use crate::folder_checks::{FolderChecks, SCAN_PERIOD};
+use crate::source_cluster;
 
 /// Fewer bytes than this many increments of [`Plan::increment_bytes`] are replayed within seconds, and cause no extra full backup.
 const SHORT_REPLAY: u64 = 8;
@@ -379,7 +379,8 @@ impl<S: Source> Writer<'_, S> {
 
     /// Whether this round reads all manifests. It may poll the folder to decide that.
     async fn needs_scan(&mut self) -> Result<bool, Error> {
-        let TermState { session: Some(session), checks, round_due: (due, _), rounds, .. } = &mut self.term_state
+        let TermState { session: Some(session), checks, round_due: (due, _), rounds, .. } =
+            &mut self.term_state
         else {
             return Ok(true);
         };
@@ -589,8 +590,13 @@ impl<S: Source> Writer<'_, S> {
         let Some(manifest) = self.manifest() else { return Some(Urgency::Needed) };
         // After a key change, the new key alone must be enough to restore.
         let key = self.archive.keys.first().map(Key::id);
-        let has_one_key =
-            self.term_state.session.as_ref()?.earlier_keys.iter().all(|earlier| earlier.as_ref() == Some(&key));
+        let has_one_key = self
+            .term_state
+            .session
+            .as_ref()?
+            .earlier_keys
+            .iter()
+            .all(|earlier| earlier.as_ref() == Some(&key));
         if !has_one_key && !is_planted(Fault::KeepsChainAfterKeyChange) {
             return Some(Urgency::Needed);
         }
@@ -789,7 +795,8 @@ impl<S: Source> Writer<'_, S> {
             let around = ranges.iter().find(|(from, to)| (from.index..=to.index).contains(&full.index));
             around.map_or(full, |(from, _)| *from)
         });
-        status.full = published.as_ref().map(|manifest| (manifest.full.time.max(*full_at), manifest.full.size));
+        status.full =
+            published.as_ref().map(|manifest| (manifest.full.time.max(*full_at), manifest.full.size));
         status.failures = rounds.failures + fulls.failures;
         status.error = rounds.error.clone().or_else(|| fulls.error.clone());
     }

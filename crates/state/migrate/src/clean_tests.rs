@@ -8,7 +8,7 @@ use backend::{Backend, Storage};
 use datadir::DataDir;
 
 use crate::test_member::create_member;
-use crate::{V2Keys, dispensable, export_in_place, convert_from_etcd};
+use crate::{V2Keys, convert_from_etcd, dispensable, export_in_place};
 
 /// A member after a conversion, and its present database.
 fn converted(is_cairn: bool) -> (tempfile::TempDir, DataDir, PathBuf) {

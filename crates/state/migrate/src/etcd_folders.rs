@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use apply::{LogMatch, Machine};
 use backend::Backend;
-use datadir::{Data, DataDir, Identity, MemberState, Origin, Replacement, DbHardLink};
+use datadir::{Data, DataDir, DbHardLink, Identity, MemberState, Origin, Replacement};
 use raft::{Index, Term};
 
 use crate::error::Error;

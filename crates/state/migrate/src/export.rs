@@ -10,7 +10,7 @@ use std::io::{self, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
 
 use apply::for_etcd::{self, Translated};
-use apply::recovery::{self, RecoveryFacts, Surviving, RecoveryDecision, RecoveryKind};
+use apply::recovery::{self, RecoveryDecision, RecoveryFacts, RecoveryKind, Surviving};
 use apply::{LogMatch, snapshot};
 use datadir::{Action, Data, DataDir, FileSystem as _, LargeFile, Local, Replacement};
 use raft::{Index, Snapshot, Term};

@@ -12,7 +12,7 @@ use datadir::DataDir;
 use raft::{Entry, EntryKind, Index, Term};
 
 use crate::test_member::create_member_with;
-use crate::{Error, Overrides, V2Keys, export_in_place, log, convert_from_etcd};
+use crate::{Error, Overrides, V2Keys, convert_from_etcd, export_in_place, log};
 
 fn fence(action: FenceAction) -> Vec<u8> {
     let (action, members) = (action.into(), vec![1]);

@@ -76,10 +76,12 @@ pub fn convert_from_etcd(
         let backend = staged.dir().open_database(backend::Options::sequential())?;
         let file = ProgressReader::open(dirs, &etcd.database, Phase::Reading, &mut progress)?;
         let meta =
-            apply::convert_from_etcd(&backend, file, etcd.at, &etcd.members).map_err(|failure| match failure {
-                Failure::Version(_) => too_new(&etcd),
-                failure => failure.into(),
-            })?;
+            apply::convert_from_etcd(&backend, file, etcd.at, &etcd.members).map_err(
+                |failure| match failure {
+                    Failure::Version(_) => too_new(&etcd),
+                    failure => failure.into(),
+                },
+            )?;
         let (index, term) = etcd.recent.after;
         let entries = etcd.recent.entries.iter().chain(&etcd.entries);
         let begin = SnapshotMeta { index, term, ..meta };

@@ -30,6 +30,7 @@ pub mod etcd_folders;
 mod export;
 #[cfg(test)]
 mod export_tests;
+mod import;
 mod log;
 mod log_id;
 mod lone_database;
@@ -40,7 +41,6 @@ mod rescue;
 mod restored;
 #[cfg(test)]
 mod round_trip_tests;
-mod import;
 #[cfg(test)]
 mod test_member;
 mod v2_keys;
@@ -50,9 +50,9 @@ pub use database_file::check_complete;
 pub use error::Error;
 pub use etcd::{is_etcds, is_unused};
 pub use export::{Exported, Overrides, export, export_in_place};
+pub use import::{Converted, V2Keys, convert_from_etcd};
 pub use log_id::{LogIdError, check_log_id};
 pub use lone_database::{InitialMember, convert_lone_database};
 pub use progress::{Phase, Progress, ProgressReader};
 pub use rescue::{Rescued, other_history, rescue, rescue_advice};
 pub use restored::{RestoredMember, write_restored};
-pub use import::{Converted, V2Keys, convert_from_etcd};

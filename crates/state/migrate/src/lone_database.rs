@@ -11,8 +11,8 @@ use datadir::{DataDir, Kind, Replacement};
 use raft::Index;
 
 use crate::error::Error;
-use crate::progress::{Phase, Progress, ProgressReader};
 use crate::import::Converted;
+use crate::progress::{Phase, Progress, ProgressReader};
 use crate::{RestoredMember, etcd, write_restored};
 
 /// The only member of a new cluster.

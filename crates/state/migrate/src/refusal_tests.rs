@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use datadir::DataDir;
 
 use crate::test_member::{create_member, v2_entry};
-use crate::{V2Keys, export, export_in_place, convert_from_etcd};
+use crate::{V2Keys, convert_from_etcd, export, export_in_place};
 
 /// The contents of all files below a directory.
 fn tree(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {

@@ -10,7 +10,7 @@ use raft::Index;
 use crate::digest::Digest;
 use crate::etcd::EtcdMember;
 use crate::test_member::create_member;
-use crate::{V2Keys, export, export_in_place, log, convert_from_etcd};
+use crate::{V2Keys, convert_from_etcd, export, export_in_place, log};
 
 /// The contents of a member, and the number of entries behind them in its log.
 fn held(dir: &DataDir) -> (Digest, usize) {

@@ -5,10 +5,10 @@ use bytes::Bytes;
 
 use crate::chunks::Chunks;
 use crate::error::{ReadError, missing_row};
-use crate::record_cache::RecordCache;
 use crate::overlay::Overlay;
 use crate::query::Records;
 use crate::record::Record;
+use crate::record_cache::RecordCache;
 use crate::revision::Revision;
 use crate::select::Stored;
 
@@ -45,7 +45,8 @@ impl<'a> Fetch<'a> {
             let one = one.revision();
             let read = || self.view.get(&one.to_row_key())?.ok_or_else(|| missing_row(one));
             // A transaction's own record is not cached: the transaction may be dropped, and its revision used again.
-            let record = self.uncommitted_record(one).map_or_else(|| self.record_cache.get_or_read(one, read), Ok)?;
+            let record =
+                self.uncommitted_record(one).map_or_else(|| self.record_cache.get_or_read(one, read), Ok)?;
             return Ok(vec![Record(record)]);
         }
         let mut records = vec![Record(Bytes::new()); picked.len()];

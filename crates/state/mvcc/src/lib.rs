@@ -51,7 +51,6 @@
 //!
 //! `planted::is` enables a deliberate bug, in test builds only, to prove that the tests detect it. A comment "Planted: name" marks each such place.
 
-mod top_k;
 mod by_value;
 mod changes;
 mod chunks;
@@ -65,7 +64,6 @@ mod events;
 mod fetch;
 mod hash;
 mod history;
-mod record_cache;
 mod index;
 mod inspect;
 mod key_list;
@@ -78,6 +76,7 @@ mod query;
 mod rare_changes;
 mod read;
 mod record;
+mod record_cache;
 mod replay;
 mod revision;
 mod rows;
@@ -85,6 +84,7 @@ mod runs;
 mod select;
 mod sizes;
 mod store;
+mod top_k;
 mod write;
 
 pub use api::etcdserverpb::range_request::{SortOrder, SortTarget};

@@ -10,11 +10,11 @@ use bytes::BytesMut;
 
 use crate::error::{ReadError, missing_row};
 use crate::fetch::is_dense;
-use crate::record_cache;
 use crate::key_list::KeyList;
 use crate::query::Records;
-use crate::select::{Stored, StoredList};
+use crate::record_cache;
 use crate::rows::Rows;
+use crate::select::{Stored, StoredList};
 
 /// The records of a response, in order. They stay readable whatever is compacted meanwhile.
 pub struct RecordList(List);

@@ -88,7 +88,15 @@ pub(crate) struct Rebuilt {
 impl Rebuilt {
     pub(crate) fn into_state(self, row_handles: RowHandles) -> State {
         let Rebuilt { index, current, compact, bump } = self;
-        State { index, current, is_committing: false, compact, bump, row_handles, page_counts: Default::default() }
+        State {
+            index,
+            current,
+            is_committing: false,
+            compact,
+            bump,
+            row_handles,
+            page_counts: Default::default(),
+        }
     }
 }
 

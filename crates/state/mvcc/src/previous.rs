@@ -13,9 +13,9 @@ use crate::events::{Events, Span};
 use crate::history::KeyHistory;
 use crate::index::Index;
 use crate::list::RecordList;
-use crate::rows::Rows;
 use crate::read::MAX_KEYS_UNDER_LOCK;
 use crate::record::Record;
+use crate::rows::Rows;
 use crate::select::Stored;
 use crate::store::Store;
 

@@ -9,10 +9,10 @@ use crate::error::ReadError;
 use crate::history::KeyInfo;
 use crate::index::Index;
 use crate::list::RecordList;
-use crate::rows::Rows;
 use crate::overlay::Overlay;
 use crate::page_counts::PageCounts;
 use crate::query::{RangeQuery, RangeResult};
+use crate::rows::Rows;
 use crate::select::{Pick, Selection, Source};
 use crate::store::{Shared, State, Store};
 

@@ -104,7 +104,8 @@ mod tests {
     fn two_threads_change_no_common_reference_count() {
         let backend = Backend::open(backend::Storage::memory(), backend::Options::default()).unwrap();
         let handles = RowHandles::new(backend, Arc::default());
-        let shared_counts = || (Arc::strong_count(&handles.source), Arc::strong_count(handles.record_cache()));
+        let shared_counts =
+            || (Arc::strong_count(&handles.source), Arc::strong_count(handles.record_cache()));
         let before = shared_counts();
         let own = handles.rows();
         // Threads of other tests take handles too, so a single new thread may happen to get the same one.

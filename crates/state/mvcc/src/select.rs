@@ -9,7 +9,6 @@ use api::key_range::KeyRange;
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
 
-use crate::top_k::TopK;
 use crate::chunks::Chunks;
 use crate::event::Event;
 use crate::history::Version;
@@ -19,6 +18,7 @@ use crate::overlay::Overlay;
 use crate::query::{RangeQuery, Records};
 use crate::record::{self, Header, Record};
 use crate::revision::Revision;
+use crate::top_k::TopK;
 
 /// The keys at one revision: the index, and the changes of the transaction that reads.
 pub(crate) struct Source<'a> {
@@ -105,7 +105,7 @@ impl<'a> Source<'a> {
         // The closure merges the transaction's changes into the walk. It visits those up to `key` (all that are left for `None`), and returns whether one of them replaces `key` itself.
         let mut next_own = own_changes.next();
         let mut visit_own_changes_up_to = |key: Option<&[u8]>,
-                              visit: &mut dyn FnMut(&[u8], &Version) -> ControlFlow<()>|
+                                           visit: &mut dyn FnMut(&[u8], &Version) -> ControlFlow<()>|
          -> ControlFlow<(), bool> {
             while let Some(event) =
                 next_own.filter(|event| key.is_none_or(|key| !direction.is_after(&event.key, key)))
@@ -202,9 +202,14 @@ impl<'a> Source<'a> {
             self.in_key_order(query, KeyOrder { limit: usize::MAX, ..KeyOrder::default() }, budget)?
         } else if query.target() == SortTarget::Key {
             // A `KeyList` can only walk the index in ascending order, and does not see a transaction's own changes. In all other cases the keys are copied, however many they are.
-            let max_copied_bytes = if self.overlay.is_none() && query.is_key_order() { COPIED_BYTES } else { usize::MAX };
-            let picker =
-                KeyOrder { keys_only: query.keys_only, limit: query.max_records(), max_copied_bytes, ..KeyOrder::default() };
+            let max_copied_bytes =
+                if self.overlay.is_none() && query.is_key_order() { COPIED_BYTES } else { usize::MAX };
+            let picker = KeyOrder {
+                keys_only: query.keys_only,
+                limit: query.max_records(),
+                max_copied_bytes,
+                ..KeyOrder::default()
+            };
             self.in_key_order(query, picker, budget)?
         } else {
             self.sorted(query, budget)?

@@ -11,12 +11,12 @@ use crate::compaction::Sweep;
 use crate::error::ReadError;
 use crate::hash::HashKv;
 use crate::history::KeyInfo;
-use crate::record_cache::RecordCache;
 use crate::index::{Index, Position};
-use crate::rows::RowHandles;
 use crate::open::{self, IndexedRows, Opened, Rebuilt};
 use crate::page_counts::PageCounts;
+use crate::record_cache::RecordCache;
 use crate::revision::Revision;
+use crate::rows::RowHandles;
 use crate::sizes::Sizes;
 
 /// A handle for reading from any thread; clones share one store.

@@ -45,7 +45,12 @@ pub struct WriteTxn<'a> {
 impl Writer {
     /// Begins a transaction.
     pub fn begin(&mut self) -> WriteTxn<'_> {
-        WriteTxn { writer: self, overlay: Overlay::default(), positions: SmallVec::new(), index_source: OnceCell::new() }
+        WriteTxn {
+            writer: self,
+            overlay: Overlay::default(),
+            positions: SmallVec::new(),
+            index_source: OnceCell::new(),
+        }
     }
 
     /// The revision of the latest transaction that wrote something.
@@ -197,7 +202,8 @@ impl WriteTxn<'_> {
                 && copied + keys.kept() > COPIED_KEY_BYTES
             {
                 let snapshot = || self.writer.shared.state.read().index.clone();
-                let index_source = self.index_source.get_or_init(|| Arc::new(IndexSource::new(at.main, snapshot())));
+                let index_source =
+                    self.index_source.get_or_init(|| Arc::new(IndexSource::new(at.main, snapshot())));
                 keys.drop_last_block(index_source, lease);
             }
             at.sub += 1;

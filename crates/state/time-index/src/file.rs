@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use crate::TimeIndex;
-use crate::map::{ABOUT_A_MINUTE, UNMERGED_SAMPLES, KEPT};
-use crate::sample::{Moment, Sample, RESOLUTION};
+use crate::map::{ABOUT_A_MINUTE, KEPT, UNMERGED_SAMPLES};
+use crate::sample::{Moment, RESOLUTION, Sample};
 
 /// The length of the file's header: [`FORMAT`], the cluster's ID and the member's ID.
 const HEADER_BYTES: usize = 24;
@@ -65,7 +65,8 @@ impl Journal {
         let mut samples = bytes.strip_prefix(&self.head).map_or_else(Vec::new, |samples| read(samples, last));
         let end = samples.pop();
         // Samples that only repeat an idle state are dropped, because the next sample also shows how long that state was current. The last sample is kept.
-        samples.dedup_by(|sample, before| sample.moment.index == before.moment.index && sample.is_continuous());
+        samples
+            .dedup_by(|sample, before| sample.moment.index == before.moment.index && sample.is_continuous());
         samples.extend(end);
         let mut map = time_index.map.lock();
         map.replace(samples);
@@ -82,7 +83,9 @@ impl Journal {
 
     /// Whether it is time for [`Journal::next_write`].
     pub fn is_due(&self, time_index: &TimeIndex, now: Duration) -> bool {
-        now >= self.idle_sample_at || self.is_rewrite_due(now) || !time_index.recorder.lock().unsaved.is_empty()
+        now >= self.idle_sample_at
+            || self.is_rewrite_due(now)
+            || !time_index.recorder.lock().unsaved.is_empty()
     }
 
     fn is_rewrite_due(&self, now: Duration) -> bool {
@@ -107,7 +110,8 @@ impl Journal {
         let idle = map.samples().last().filter(|last| open.is_none() && last.moment.time < time);
         samples.extend(idle.map(|last| Sample::new(Moment { time, ..last.moment }, time)));
         drop(map);
-        self.idle_sample_at = now.saturating_add((now / 8).clamp(IDLE_SAMPLE_INTERVALS.0, IDLE_SAMPLE_INTERVALS.1));
+        self.idle_sample_at =
+            now.saturating_add((now / 8).clamp(IDLE_SAMPLE_INTERVALS.0, IDLE_SAMPLE_INTERVALS.1));
         if is_whole {
             (self.appended, self.is_outdated) = (0, false);
             self.rewrite_at = now.saturating_add(REWRITE_PAUSE * samples.len() as u32);
@@ -141,7 +145,9 @@ pub(crate) fn read(bytes: &[u8], last: u64) -> Vec<Sample> {
             break;
         }
         match samples.last_mut() {
-            Some(before) if sample == repeated(before) => before.is_merged = before.since < before.moment.time,
+            Some(before) if sample == repeated(before) => {
+                before.is_merged = before.since < before.moment.time
+            }
             _ => samples.push(sample),
         }
     }

@@ -16,9 +16,9 @@
 mod clock;
 mod file;
 mod map;
-mod sample;
 mod recorder;
 mod revisions;
+mod sample;
 mod sharing;
 #[cfg(test)]
 mod tests;
@@ -29,9 +29,9 @@ pub use clock::{ClockHistory, Period, periods};
 pub use file::{Journal, Write};
 use map::Map;
 pub use map::{Found, KEPT};
-pub use sample::{Moment, RESOLUTION, Span};
 use parking_lot::{Mutex, MutexGuard};
 use recorder::Recorder;
+pub use sample::{Moment, RESOLUTION, Span};
 
 /// Seconds since 1970.
 pub fn unix_time() -> i64 {

@@ -1,8 +1,8 @@
 //! The samples in memory, their thinning, and the searches in them.
 
 use crate::clock::{ClockHistory, Period, add_span};
-use crate::sample::{Moment, Sample, Span};
 use crate::recorder::Present;
+use crate::sample::{Moment, Sample, Span};
 
 /// The most samples that are kept.
 pub const KEPT: usize = 100_000;

@@ -1,7 +1,7 @@
 //! Records the samples. The apply thread and Raft's ticks wait for the recorder's lock, so each operation must run in constant time.
 
-use crate::sample::{Moment, Sample};
 use crate::revisions::Revisions;
+use crate::sample::{Moment, Sample};
 
 /// A step of more seconds than this between two readings of the clock means that the process was paused or the clock was set.
 const JUMP: i64 = 5;

@@ -2,7 +2,7 @@
 //!
 //! A gap lies before a sample: before the first sample, or before one that follows an absence. What a member has observed itself is never changed.
 
-use crate::sample::{Moment, Sample, RESOLUTION};
+use crate::sample::{Moment, RESOLUTION, Sample};
 use crate::{TimeIndex, file};
 
 impl TimeIndex {

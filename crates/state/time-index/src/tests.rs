@@ -244,5 +244,8 @@ fn an_entry_between_samples_gets_the_later_time() {
         time_index.sample(1_000 + index as i64 / 3);
         time_index.catch_up(1_000 + index as i64 / 3);
     }
-    assert_eq!(time_index.first_known(4, time_index.newest(1_003)), Moment { time: 1_001, index: 4, revision: 14 });
+    assert_eq!(
+        time_index.first_known(4, time_index.newest(1_003)),
+        Moment { time: 1_001, index: 4, revision: 14 }
+    );
 }

@@ -53,7 +53,12 @@ impl Hub {
     }
 
     /// Finds the next events of a group through the index, if its keys seldom change, however many revisions lie between the events. Without this, every stream would scan the whole history after a restart. `None` if a scan is cheaper.
-    fn find_by_index(&self, stream: Key, key: Key, history: &dyn History) -> Result<Option<Chunk>, HistoryError> {
+    fn find_by_index(
+        &self,
+        stream: Key,
+        key: Key,
+        history: &dyn History,
+    ) -> Result<Option<Chunk>, HistoryError> {
         let (stream, options) = (&self.subs.streams[stream], &self.subs.options);
         let group = &stream.unsynced.groups[key];
         if group.members.len() > options.step_keys {

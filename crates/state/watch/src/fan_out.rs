@@ -30,7 +30,8 @@ impl Hub {
         let first_new = batch.events.before(self.revision + 1);
         let mut evicted = Vec::new();
         let mut synced = std::mem::take(&mut self.subs.synced);
-        self.subs.deliver(&mut synced, &batch.events, first_new, None, &mut |key, at| evicted.push((key, at)));
+        self.subs
+            .deliver(&mut synced, &batch.events, first_new, None, &mut |key, at| evicted.push((key, at)));
         self.subs.synced = synced;
         // All evicted watchers are unregistered before any is registered as unsynced, so that an emptied registry of synced watchers frees its memory first.
         evicted.iter().for_each(|(watcher, _)| self.subs.unregister(*watcher));

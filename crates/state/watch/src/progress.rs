@@ -54,7 +54,10 @@ impl Hub {
             if !state.request.progress_notify {
                 continue;
             }
-            if accepts_notifications && state.idle && state.has_reached(self.revision) && state.queue.is_empty()
+            if accepts_notifications
+                && state.idle
+                && state.has_reached(self.revision)
+                && state.queue.is_empty()
             {
                 idle.push(watcher);
             }

@@ -108,7 +108,9 @@ impl Subscriptions {
                     let prefix = Prefix::new(self.identity, revision, NO_WATCHER).created().canceled();
                     Some(Frame::new(prefix, NO_WATCHER, 0, Body::cancel_reason(&reason)))
                 }
-                Item::Compacted { watcher, compact_revision } => self.compaction_response(watcher, compact_revision),
+                Item::Compacted { watcher, compact_revision } => {
+                    self.compaction_response(watcher, compact_revision)
+                }
                 Item::Progress { revision, times } => {
                     if times > 1 {
                         open.controls += 1;

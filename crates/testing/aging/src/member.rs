@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use backup::{Archive, DataOrigin, Control, Plan, Budget, Route, Source, PendingFull};
+use backup::{Archive, Budget, Control, DataOrigin, PendingFull, Plan, Route, Source};
 use controllers::compaction::auto_compaction::Schedule;
 use controllers::{AutoCompaction, backups};
 use parking_lot::Mutex;
@@ -172,7 +172,8 @@ impl Source for Host {
         self.state.flush();
         let expected = backups::expected_hash(&self.state.shared.store, &route);
         let restored =
-            backup::replay_for_drill(archive, &route, tempfile::tempdir().unwrap().path(), Budget::Unlimited).await?;
+            backup::replay_for_drill(archive, &route, tempfile::tempdir().unwrap().path(), Budget::Unlimited)
+                .await?;
         backups::check_drill(expected, &route, &restored).unwrap();
         Ok(())
     }

@@ -17,7 +17,9 @@ use std::path::Path;
 /// # Panics
 /// If a script's output differs from its expected output, or if there are no scripts.
 pub fn lines<S>(start: impl Fn() -> S, mut run: impl FnMut(&mut S, &str) -> String) {
-    blocks(start, |session, block| block.lines().map(|line| with_final_newline(run(session, line))).collect());
+    blocks(start, |session, block| {
+        block.lines().map(|line| with_final_newline(run(session, line))).collect()
+    });
 }
 
 /// As [`lines`], for scripts with several commands in a line, separated by semicolons.
@@ -25,7 +27,9 @@ pub fn lines<S>(start: impl Fn() -> S, mut run: impl FnMut(&mut S, &str) -> Stri
 /// # Panics
 /// As [`lines`].
 pub fn commands<S>(start: impl Fn() -> S, mut run: impl FnMut(&mut S, &str) -> String) {
-    lines(start, |session, line| line.split(';').map(|command| with_final_newline(run(session, command.trim()))).collect());
+    lines(start, |session, line| {
+        line.split(';').map(|command| with_final_newline(run(session, command.trim()))).collect()
+    });
 }
 
 /// As [`lines`], but `run` gets all commands of a block.

@@ -12,7 +12,7 @@
 
 use go_compat::command::known;
 use go_compat::flags::Kind as CommandKind;
-use settings::config::load::{System, LoadOutcome, load};
+use settings::config::load::{LoadOutcome, System, load};
 use settings::flags::{FLAGS, Flag, IGNORED, Kind};
 use testkit::{Random, seeds};
 

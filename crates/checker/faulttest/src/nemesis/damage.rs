@@ -20,7 +20,12 @@ const BLOCK: usize = 4_096;
 
 impl Nemesis<'_> {
     /// Stops the target members, damages their files, and restarts them. They are replaced afterwards even if they serve, because undetected damage could otherwise accumulate on a majority.
-    pub(super) async fn damage(&self, scheduled: ScheduledFault, targets: &[usize], random: Random) -> Result<()> {
+    pub(super) async fn damage(
+        &self,
+        scheduled: ScheduledFault,
+        targets: &[usize],
+        random: Random,
+    ) -> Result<()> {
         targets.iter().for_each(|&index| self.cluster.retire(self.run, index));
         // Raft assumes that voters forget nothing. So the other members must first have every entry that the targets have acknowledged.
         self.retry("get the cluster to serve without", targets[0], async || self.agreed_id(targets[0]).await)
@@ -30,13 +35,20 @@ impl Nemesis<'_> {
     }
 
     /// Damages one file of each stopped target, and starts the target. The hashes of the targets that serve are compared with that of a healthy member.
-    async fn run_damaged(&self, scheduled: ScheduledFault, targets: &[usize], mut random: Random) -> Result<()> {
+    async fn run_damaged(
+        &self,
+        scheduled: ScheduledFault,
+        targets: &[usize],
+        mut random: Random,
+    ) -> Result<()> {
         let Self { run, cluster, .. } = self;
         for &index in targets {
             let directory = cluster.directory(index);
             let file = choose_file(&directory, run.options.has_explicit_faults, &mut random)?;
             let (path, file_random) = (directory.join(&file), random.fork());
-            let change = tokio::task::spawn_blocking(move || damage_file(&path, scheduled.fault, file_random)).await??;
+            let change =
+                tokio::task::spawn_blocking(move || damage_file(&path, scheduled.fault, file_random))
+                    .await??;
             let sentence = format!("{}: {} {change}", cluster.name(index), file.display());
             self.print(&format!("  {sentence}"));
             run.recorder.journal("damage", &string(&sentence));
@@ -151,8 +163,8 @@ mod tests {
             File::create(path).unwrap();
         }
         for (is_requested, expected) in [(false, &names[1..2]), (true, &names[..2])] {
-            let chosen =
-                (0..20).map(|seed| choose_file(directory.path(), is_requested, &mut Random::new(seed)).unwrap());
+            let chosen = (0..20)
+                .map(|seed| choose_file(directory.path(), is_requested, &mut Random::new(seed)).unwrap());
             assert!(BTreeSet::from_iter(chosen).iter().eq(expected));
         }
     }

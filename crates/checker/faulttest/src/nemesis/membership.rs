@@ -118,8 +118,10 @@ impl Nemesis<'_> {
     /// The ID that all regular members list for `index`, or `None` if none lists it. Fails if their lists differ. The requests are linearizable, so on success each of these members has applied all committed entries.
     pub(super) async fn agreed_id(&self, index: usize) -> Result<Option<u64>> {
         let query = async |via| anyhow::Ok(self.member_entry(via, index).await?.map(|member| member.id));
-        let ids: Vec<_> =
-            join_all(self.cluster.regular().into_iter().map(query)).await.into_iter().collect::<Result<_>>()?;
+        let ids: Vec<_> = join_all(self.cluster.regular().into_iter().map(query))
+            .await
+            .into_iter()
+            .collect::<Result<_>>()?;
         ensure!(ids.iter().all(|id| *id == ids[0]), "the member lists differ");
         Ok(ids[0])
     }

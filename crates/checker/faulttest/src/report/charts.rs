@@ -1,6 +1,6 @@
 //! Draws the report's charts of latency and throughput over time, as one SVG in which each fault is a colored band.
 
-use history_checker::{Interval, CheckedRun, seconds};
+use history_checker::{CheckedRun, Interval, seconds};
 
 use super::escape;
 use crate::schedule::Fault;
@@ -112,7 +112,8 @@ fn bands(checked_run: &CheckedRun, x: impl Fn(u64) -> f64) -> String {
     let (compactions, faults): (Vec<_>, Vec<_>) =
         checked_run.journal.injections.iter().partition(|fault| fault.name == Fault::Compact.name());
     let compactions = compactions.iter().filter(|compaction| compaction.error.is_none());
-    let ticks: String = compactions.map(|compaction| format!("M{:.1} {BOTTOM}v7", x(compaction.ended))).collect();
+    let ticks: String =
+        compactions.map(|compaction| format!("M{:.1} {BOTTOM}v7", x(compaction.ended))).collect();
     let mut svg = format!("<path class=tick d='{ticks}'/>");
     let mut label = 0.0_f64;
     for fault in &faults {

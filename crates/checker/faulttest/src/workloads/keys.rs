@@ -139,11 +139,11 @@ pub(super) async fn read(worker: &mut Worker, round: &Round) -> Option<i64> {
         let mut page = connection.call(request.clone()).await.map_err(Failed)?;
         let newest = revision(page.header);
         let at = (newest - ago).max(1);
-        let page_from = async |key| match connection.call(RangeRequest { key, revision: at, ..request.clone() }).await
-        {
-            Err(error) if error.is(api::Error::Compacted) => Err(Rejected),
-            result => result.map_err(Failed),
-        };
+        let page_from =
+            async |key| match connection.call(RangeRequest { key, revision: at, ..request.clone() }).await {
+                Err(error) if error.is(api::Error::Compacted) => Err(Rejected),
+                result => result.map_err(Failed),
+            };
         if at < newest {
             page = page_from(request.key.clone()).await?;
         }

@@ -56,7 +56,8 @@ async fn renew(connection: Connection, id: i64) -> Outcome {
     let (_open, closed) = tokio::sync::oneshot::channel::<()>();
     // The request stream stays open until this function returns, because a proxy drops the response if that stream closes first.
     let requests = stream::iter([LeaseKeepAliveRequest { id }]).chain(stream::pending()).take_until(closed);
-    let mut responses = connection.client.open(Method::LeaseKeepAlive, requests, false).await.map_err(Unknown)?;
+    let mut responses =
+        connection.client.open(Method::LeaseKeepAlive, requests, false).await.map_err(Unknown)?;
     match responses.message().await.map_err(|status| Unknown(Error::Refused(status)))? {
         Some(LeaseKeepAliveResponse { ttl: ttl @ 1.., .. }) => done(ttl),
         _ => Err(Rejected),

@@ -126,7 +126,9 @@ async fn write(worker: &mut Worker, resource: &Resource, key: &LeaderKey) -> boo
     if worker.run.options.plants("unguarded") {
         guarded.compare.clear();
     }
-    let work = async |connection: Connection| done_if(connection.call(guarded).await.map_err(Unknown)?.succeeded, &value);
+    let work = async |connection: Connection| {
+        done_if(connection.call(guarded).await.map_err(Unknown)?.succeeded, &value)
+    };
     worker.operate(&resource.file, "write", &value, work).await
 }
 
@@ -147,7 +149,9 @@ async fn read(worker: &mut Worker, resource: &Resource) {
     let reads_leader = !resource.is_lock && worker.random.one_in(2);
     let work = async |connection: Connection| {
         let found = match reads_leader {
-            true => connection.call(LeaderRequest { name: resource.name.clone() }).await.map(|leader| leader.kv),
+            true => {
+                connection.call(LeaderRequest { name: resource.name.clone() }).await.map(|leader| leader.kv)
+            }
             false => connection.call(get(&resource.guarded)).await.map(|mut found| found.kvs.pop()),
         };
         match found {

@@ -29,18 +29,21 @@ pub(super) async fn run(mut worker: Worker, writes: bool) {
                 let value = format!("[{old} {new}]");
                 let is_old = equals(key.as_bytes(), TargetUnion::Value(old.to_string().into()));
                 let swap = txn(vec![is_old], vec![RequestPut(put(&key, &new))], vec![]);
-                let work =
-                    async |connection: Connection| done_if(connection.call(swap).await.map_err(Unknown)?.succeeded, &value);
+                let work = async |connection: Connection| {
+                    done_if(connection.call(swap).await.map_err(Unknown)?.succeeded, &value)
+                };
                 worker.operate(&file, "cas", &value, work).await;
             }
             (0..3, _) if writes => {
-                let work =
-                    async |connection: Connection| connection.call(put(&key, &new)).await.map_err(Unknown).and(done(&new));
+                let work = async |connection: Connection| {
+                    connection.call(put(&key, &new)).await.map_err(Unknown).and(done(&new))
+                };
                 worker.operate(&file, "write", &new, work).await;
             }
             (3, _) if writes => {
-                let work =
-                    async |connection: Connection| connection.call(delete(&key)).await.map_err(Unknown).and(done("nil"));
+                let work = async |connection: Connection| {
+                    connection.call(delete(&key)).await.map_err(Unknown).and(done("nil"))
+                };
                 worker.operate(&file, "write", "nil", work).await;
             }
             (choice, _) => {
@@ -50,7 +53,8 @@ pub(super) async fn run(mut worker: Worker, writes: bool) {
                     if choice == 7 {
                         read.revision = connection.revision(&key, serializable).await.map_err(Failed)?;
                     }
-                    seen = connection.call(read).await.map_err(Failed)?.kvs.first().map(|kv| number(&kv.value));
+                    seen =
+                        connection.call(read).await.map_err(Failed)?.kvs.first().map(|kv| number(&kv.value));
                     done(optional(seen))
                 };
                 worker.operate(&file, "read", "nil", work).await;

@@ -23,7 +23,8 @@ pub(super) async fn run(mut worker: Worker) {
         }
         let element = worker.run.new_value().to_string();
         let add = put(&round.key(&element), "");
-        let work = async |connection: Connection| connection.call(add).await.map_err(Unknown).and(done(&element));
+        let work =
+            async |connection: Connection| connection.call(add).await.map_err(Unknown).and(done(&element));
         worker.operate(&round.file, "add", &element, work).await;
     }
 }

@@ -9,7 +9,7 @@ use api::etcdserverpb::{
     WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use api::mvccpb::event::EventType;
-use client::{Responses, Error};
+use client::{Error, Responses};
 use futures_util::stream;
 use history_checker::Workload;
 use history_checker::edn::vector;
@@ -125,7 +125,12 @@ async fn watch(worker: &mut Worker, plan: Plan<'_>) -> Option<i64> {
 }
 
 /// Opens the stream, creates the watch, and collects its responses in `received` until the plan is over.
-async fn follow(run: &Run, connection: &Connection, plan: &Plan<'_>, received: &mut Received) -> Result<(), Error> {
+async fn follow(
+    run: &Run,
+    connection: &Connection,
+    plan: &Plan<'_>,
+    received: &mut Received,
+) -> Result<(), Error> {
     let (requests, mut queue) = mpsc::unbounded_channel();
     let send = |request| _ = requests.send(WatchRequest { request_union: Some(request) });
     let create = |start_revision| {
@@ -139,14 +144,19 @@ async fn follow(run: &Run, connection: &Connection, plan: &Plan<'_>, received: &
         }));
     };
     let start = if run.options.plants("from-now") { 0 } else { plan.after + 1 };
-    let mut fillers = if matches!(plan.style, Style::Slow | Style::SlowFromStart) { FILLER_WATCHES } else { 0 };
+    let mut fillers =
+        if matches!(plan.style, Style::Slow | Style::SlowFromStart) { FILLER_WATCHES } else { 0 };
     (0..fillers).for_each(|_| create(0));
     if plan.style != Style::SlowFromStart {
         create(start);
     }
-    let opening =
-        connection.client.open(Method::Watch, stream::poll_fn(move |context| queue.poll_recv(context)), false);
-    let mut responses: Responses<WatchResponse> = timeout(REQUEST_TIMEOUT, opening).await.unwrap_or(Err(Error::Late))?;
+    let opening = connection.client.open(
+        Method::Watch,
+        stream::poll_fn(move |context| queue.poll_recv(context)),
+        false,
+    );
+    let mut responses: Responses<WatchResponse> =
+        timeout(REQUEST_TIMEOUT, opening).await.unwrap_or(Err(Error::Late))?;
     let mut length = plan.length;
     if fillers > 0 {
         run.sleep_unless_stopped(STALL).await;

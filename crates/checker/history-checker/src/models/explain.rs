@@ -21,8 +21,8 @@ pub(super) fn stale_value(read: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> 
     }
     let (newer, value) = calls.iter().find_map(|call| {
         let (_, value) = call.written().chain(call.observed()).next()?;
-        let is_between =
-            call.operation.precedes(read) && source.is_none_or(|operation| operation.precedes(call.operation));
+        let is_between = call.operation.precedes(read)
+            && source.is_none_or(|operation| operation.precedes(call.operation));
         (is_between && value != found).then_some((call.operation, value))
     })?;
     let [found, value] = [spelling(found, read), spelling(value, newer)];
@@ -30,7 +30,11 @@ pub(super) fn stale_value(read: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> 
         "Client {} found the value {found}, although {value} had replaced it before the request began.",
         read.process
     );
-    Some(("stale-read", reason, [read, newer].into_iter().chain(source).map(|operation| operation.witness()).collect()))
+    Some((
+        "stale-read",
+        reason,
+        [read, newer].into_iter().chain(source).map(|operation| operation.witness()).collect(),
+    ))
 }
 
 /// Proves that `call` saw a version of a register although a newer version existed before the call began.

@@ -85,8 +85,9 @@ impl<'a> Watch<'a> {
                             || next.change.revision == revision && self.ends_revision(at, revision)
                     };
                     let due = std::iter::from_fn(|| ahead.next_if(is_due));
-                    let missed: Vec<_> =
-                        due.filter(|known| !seen.contains(&(known.change.revision, known.change.key))).collect();
+                    let missed: Vec<_> = due
+                        .filter(|known| !seen.contains(&(known.change.revision, known.change.key)))
+                        .collect();
                     if let Some(last) = missed.last() {
                         let rule =
                             if last.change.revision == start { "watch-first-lost" } else { "watch-gap" };

@@ -2,4 +2,4 @@
 
 pub(crate) mod settings;
 
-pub(crate) use ::client::{Responses, Client, Error, Settings, lease, watch, web};
+pub(crate) use ::client::{Client, Error, Responses, Settings, lease, watch, web};

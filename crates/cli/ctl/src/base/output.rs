@@ -1,9 +1,9 @@
 //! Prints results in etcdctl's output formats. Each format has a submodule.
 
-mod printable;
 mod fields;
 mod json;
 mod pieces;
+mod printable;
 mod printer;
 mod simple;
 mod table;
@@ -16,9 +16,9 @@ use prost::Message as _;
 
 use super::failure::{BAD_FEATURE, Failure, NO_READER};
 
-pub(crate) use printable::{Health, Printable};
 pub(crate) use json::{Json, message};
 use pieces::Pieces;
+pub(crate) use printable::{Health, Printable};
 pub(crate) use printer::Printer;
 pub use table::table;
 
@@ -62,7 +62,9 @@ impl Output {
         match self.format {
             Format::Simple => Ok(false),
             Format::Json => Ok(true),
-            _ => Err(Failure::new(BAD_FEATURE, format!("{command} supports only --write-out=simple or json"))),
+            _ => {
+                Err(Failure::new(BAD_FEATURE, format!("{command} supports only --write-out=simple or json")))
+            }
         }
     }
 

@@ -77,8 +77,10 @@ impl Table {
         let heads: Vec<String> = self.heads.iter().map(|head| head.trim_start().to_uppercase()).collect();
         let mut widths: Vec<usize> = columns.iter().map(|at| self.width(*at)).collect();
         if let Some((last, before)) = widths.split_last_mut() {
-            *last =
-                max_width.saturating_sub(before.iter().map(|width| width + GAP).sum()).max(SHORTEST).min(*last);
+            *last = max_width
+                .saturating_sub(before.iter().map(|width| width + GAP).sum())
+                .max(SHORTEST)
+                .min(*last);
         }
         let (mut line, spaces) = (String::new(), " ".repeat(widths.iter().max().unwrap_or(&0) + GAP));
         for row in std::iter::once(&heads).chain(&self.rows) {

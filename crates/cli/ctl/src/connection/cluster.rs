@@ -22,8 +22,8 @@ use tokio::time::{Instant, timeout};
 
 use super::fingerprint::Fingerprint;
 use super::link::{DataProblem, Link, failure, gather, learner_refusal, no_response, no_response_text};
-use super::scan::topology::{Topology, ServerRow};
-use super::scan::{Scan, ClusterScanner};
+use super::scan::topology::{ServerRow, Topology};
+use super::scan::{ClusterScanner, Scan};
 use super::twins;
 use crate::base::client::{Error, Settings};
 use crate::base::command::Call;
@@ -407,7 +407,9 @@ async fn choose(scanner: &ClusterScanner, wanted: Option<u64>, needs: Needs) -> 
         Ok::<_, Failure>((link, rpc_support))
     });
     let is_good = |result: &Result<(Link, u8), Failure>| {
-        result.as_ref().is_ok_and(|(link, _)| link.has_quorum && link.data_problem() != Some(DataProblem::Damaged))
+        result
+            .as_ref()
+            .is_ok_and(|(link, _)| link.has_quorum && link.data_problem() != Some(DataProblem::Damaged))
     };
     let results = gather(attempts, is_good, |took| IDENTITY_GRACE + took).await;
     let identities = identities.take();
@@ -417,7 +419,13 @@ async fn choose(scanner: &ClusterScanner, wanted: Option<u64>, needs: Needs) -> 
         let rank = if link.has_quorum { i64::from(!link.is_learner()) } else { link.header().revision };
         // A serializable read confirms no quorum. A member without a leader may have been cut off for long, so it comes last.
         let may_be_current = needs_quorum || link.status.leader != 0;
-        (link.has_quorum, link.data_problem() != Some(DataProblem::Damaged), may_be_current, rank, *rpc_support)
+        (
+            link.has_quorum,
+            link.data_problem() != Some(DataProblem::Damaged),
+            may_be_current,
+            rank,
+            *rpc_support,
+        )
     });
     if let Some((link, _)) = best {
         if needs_quorum {

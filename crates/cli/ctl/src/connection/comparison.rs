@@ -256,8 +256,9 @@ mod tests {
             let applied = ["a", "b", "c"].map(|name| (name, goal + random.below(10)));
             goal = applied.iter().map(|(_, index)| *index).max().unwrap_or(0);
             rounds.push(Round::from(applied.map(|(name, index)| {
-                let has =
-                    |lease: &usize| lifetimes[*lease].contains(&index) && (name, Some(*lease)) != ("a", skipped);
+                let has = |lease: &usize| {
+                    lifetimes[*lease].contains(&index) && (name, Some(*lease)) != ("a", skipped)
+                };
                 (name, (0..lifetimes.len()).filter(has).map(|lease| format!("the lease {lease}")).collect())
             })));
         }

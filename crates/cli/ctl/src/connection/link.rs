@@ -70,7 +70,8 @@ impl Link {
             let until = Some(Instant::now() + timeout);
             let response = match client.call_with_metadata(StatusRequest {}, until).await {
                 Err(error) if error.is(api::Error::PermissionDenied) && !needs_status => {
-                    let list = client.call_with_metadata(MemberListRequest { linearizable: false }, until).await;
+                    let list =
+                        client.call_with_metadata(MemberListRequest { linearizable: false }, until).await;
                     list.map(|list| {
                         list.map(|list| StatusResponse { header: list.header, ..Default::default() })
                     })
@@ -138,7 +139,10 @@ impl Link {
     }
 
     /// As [`Link::send`], with extra time for a request that makes the member read its whole database while it serves clients.
-    pub(crate) async fn send_with_time_to_read<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
+    pub(crate) async fn send_with_time_to_read<Q: UnaryRequest>(
+        &self,
+        request: Q,
+    ) -> Result<Q::Response, Error> {
         const BYTES_PER_SECOND: u64 = 25_000_000;
         let reading = Duration::from_secs(self.status.db_size.unsigned_abs() / BYTES_PER_SECOND);
         self.client.call(request, Some(Instant::now() + self.timeout + reading)).await
@@ -166,7 +170,10 @@ impl Link {
     }
 
     /// Returns the status in `response`, or the last known status if this user may not read one.
-    pub(super) fn or_last_status(&self, response: Result<StatusResponse, Error>) -> Result<StatusResponse, Error> {
+    pub(super) fn or_last_status(
+        &self,
+        response: Result<StatusResponse, Error>,
+    ) -> Result<StatusResponse, Error> {
         match response {
             Err(error) if error.is(api::Error::PermissionDenied) => Ok(self.status.clone()),
             response => response,

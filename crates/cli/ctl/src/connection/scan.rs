@@ -14,8 +14,8 @@ use client::FailedAttempt;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use self::topology::{Topology, Found, Process, ServerRow, Visit};
-use super::link::{Link, failure, gather, no_response, reason, no_response_text};
+use self::topology::{Found, Process, ServerRow, Topology, Visit};
+use super::link::{Link, failure, gather, no_response, no_response_text, reason};
 use super::twins;
 use crate::base::client::{Settings, web};
 use crate::base::command::Call;
@@ -152,7 +152,8 @@ impl ClusterScanner {
         let (mut addresses, mut distant) = (BTreeSet::from_iter(opened.keys().cloned()), BTreeSet::new());
         for ServerRow { listed, .. } in missing {
             // A member that responds to the anchor is not frozen, so it gets the whole timeout.
-            if !self.waits_full_timeout && reports.iter().any(|report| report.id == listed.id && report.is_reachable)
+            if !self.waits_full_timeout
+                && reports.iter().any(|report| report.id == listed.id && report.is_reachable)
             {
                 distant.extend(listed.client_ur_ls.clone());
             }
@@ -161,7 +162,8 @@ impl ClusterScanner {
         addresses.retain(|address| match opened.get(address) {
             // A named endpoint that has failed is tried again if it may be a learner that refused the login, or a distant member that was too slow.
             Some(Err(failure)) => {
-                token.is_some() || distant.contains(address) && failure.message == Some(no_response_text(address))
+                token.is_some()
+                    || distant.contains(address) && failure.message == Some(no_response_text(address))
             }
             link => link.is_none(),
         });

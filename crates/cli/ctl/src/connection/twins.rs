@@ -51,7 +51,8 @@ async fn compare(one: &Link, other: &Link, peers: &[MemberReport]) -> Option<boo
     } else if report_of(peers, &found).is_some_and(|peer| !is_same_process(peer, &found)) {
         return Some(true);
     }
-    let is_damaged = |link: &Link| matches!(link.data_problem(), Some(DataProblem::Damaged | DataProblem::Disputed));
+    let is_damaged =
+        |link: &Link| matches!(link.data_problem(), Some(DataProblem::Damaged | DataProblem::Disputed));
     if before.is_damaged || found.is_damaged || is_damaged(one) || is_damaged(other) {
         return None;
     }

@@ -38,8 +38,9 @@ impl<'a> ReplicaAuthors<'a> {
             all.retain(|one| one.is_replica);
             self.replicas = Some(all);
         }
-        let names =
-            |entry: &str, replica: &ServerLink| human::one_line(entry).starts_with(&format!("{}: ", replica.name));
+        let names = |entry: &str, replica: &ServerLink| {
+            human::one_line(entry).starts_with(&format!("{}: ", replica.name))
+        };
         let connected = self.replicas.iter_mut().flatten().filter(|one| one.link.is_ok());
         let wanted =
             Vec::from_iter(connected.filter(|one| unreachable.iter().any(|entry| names(entry, one))));

@@ -47,7 +47,8 @@ pub(crate) struct RevisionFlag<'a> {
 impl<'a> RevisionFlag<'a> {
     /// Reads a flag. Returns `None` if it is not given.
     pub(crate) fn of(call: &'a Call, flag: &'a str) -> Option<RevisionFlag<'a>> {
-        Some(RevisionFlag { flag, text: call.flags.text(flag) }).filter(|revision_flag| !revision_flag.text.is_empty())
+        Some(RevisionFlag { flag, text: call.flags.text(flag) })
+            .filter(|revision_flag| !revision_flag.text.is_empty())
     }
 
     /// The revision that the flag names by its number or by a time.

@@ -203,7 +203,10 @@ impl Facts {
     }
 
     /// Queries the servers with `query`. They do not respond at the same instant, so a machine that joins meanwhile can seem to belong to another cluster. The query is therefore repeated, a few times at most, while their member lists differ.
-    pub(super) fn query_servers(&mut self, mut query: impl FnMut() -> BTreeMap<String, Result<Server, String>>) {
+    pub(super) fn query_servers(
+        &mut self,
+        mut query: impl FnMut() -> BTreeMap<String, Result<Server, String>>,
+    ) {
         for _ in 0..4 {
             self.servers = query();
             if self.serving().all(|(_, one)| self.serving().all(|(_, other)| one.members == other.members)) {
@@ -252,7 +255,10 @@ impl Machine {
 
     /// The environment of the service with these settings.
     pub(super) fn environment(&self, config: &Config) -> Variables {
-        [&self.unit_variables[0], &config.variables, &self.unit_variables[1]].into_iter().flat_map(Variables::clone).collect()
+        [&self.unit_variables[0], &config.variables, &self.unit_variables[1]]
+            .into_iter()
+            .flat_map(Variables::clone)
+            .collect()
     }
 
     /// The environment of the service, now or at its next start.

@@ -51,7 +51,8 @@ pub(super) fn first_plan(goal: &Goal, facts: &Facts) -> Result<(Goal, Plan), Str
         action => !matches!(action, Action::Files | Action::Snapshot | Action::Upgrade),
     };
     if !refusal.is_empty() && (is_empty(&goal, facts) || !plan.steps.iter().any(is_urgent)) {
-        let others = plan.left_out.iter().filter(|(host, _)| !goal.unfit.contains_key(*host)).map(|(_, why)| why);
+        let others =
+            plan.left_out.iter().filter(|(host, _)| !goal.unfit.contains_key(*host)).map(|(_, why)| why);
         return Err(others.fold(refusal, |text, why| text + "\n" + why));
     }
     Ok((goal, plan))
@@ -101,7 +102,11 @@ fn reasons(goal: &Goal, facts: &Facts, host: &str, config: &Config, machine: &Ma
     }
 
     reasons.extend(
-        machine.preflight.unusable_dirs.iter().map(|(dir, why)| format!("cannot keep its data in {dir}: {why}")),
+        machine
+            .preflight
+            .unusable_dirs
+            .iter()
+            .map(|(dir, why)| format!("cannot keep its data in {dir}: {why}")),
     );
     // A missing share is tolerated in a recovery: the member serves without backups, and restoring the cluster matters more.
     if machine.share == Share::Unmounted && is_member(host) && !is_recovery(goal, facts, host, machine) {

@@ -358,7 +358,10 @@ fn no_fault_makes_a_run_unsafe_and_the_next_run_finishes() {
                 match world.apply() {
                     Ok(()) => resumed += 1,
                     Err(why) => {
-                        assert!(!finishes || has_stale_operator_written, "{fault:?} of {host} at {event}: {why}")
+                        assert!(
+                            !finishes || has_stale_operator_written,
+                            "{fault:?} of {host} at {event}: {why}"
+                        )
                     }
                 }
             }

@@ -10,7 +10,7 @@ use datadir::{Action, Condition, Listing, MemberState};
 use serde_json::Value;
 use tls::{Issued, Serial};
 
-use super::facts::{Config, Data, Machine, Package, Process, Share, Preflight, Tls};
+use super::facts::{Config, Data, Machine, Package, Preflight, Process, Share, Tls};
 use super::sealed::Seal;
 use super::ssh::Session;
 use crate::env_file::{self, Variables, value};
@@ -52,7 +52,8 @@ pub(super) fn machine(
     wanted: Option<&Config>,
     seal: &Seal,
 ) -> Result<Machine, String> {
-    let found = read_facts(session, [vec!["service_facts", host, &seal.key], seal.uncounted.clone()].concat())?;
+    let found =
+        read_facts(session, [vec!["service_facts", host, &seal.key], seal.uncounted.clone()].concat())?;
     let get = |name| text(&found, name).trim().to_owned();
     let (unit, report) = (pairs(&get("unit"), '\n'), seal.open(&found));
     let process = value(&unit, "MainPID").parse().ok().filter(|id| *id != 0).map(|id| Process {

@@ -135,7 +135,10 @@ fn covers(approved: &Step, step: &Step) -> bool {
 /// Fails if a new plan leaves out a machine, or begins with a step, that the operator has not approved.
 fn require_approved(plan: Plan, taken: &[Step], approved: &Plan) -> Result<Plan, String> {
     let new = Vec::from_iter(
-        plan.left_out.iter().filter(|(host, _)| !approved.left_out.contains_key(*host)).map(|(_, why)| why.as_str()),
+        plan.left_out
+            .iter()
+            .filter(|(host, _)| !approved.left_out.contains_key(*host))
+            .map(|(_, why)| why.as_str()),
     );
     if !new.is_empty() {
         return Err(new.join("\n"));

@@ -54,13 +54,10 @@ struct Pipes {
 }
 
 impl Session {
-    /// Opens a root shell on `host`, and prompts for sudo's password if `password` has none that works. 
-    pub(super) fn open(
-        host: &str,
-        user: &str,
-        password: &mut Option<String>,
-    ) -> Result<Session, OpenError> {
-        let session = Session::spawn(host, user).map_err(|error| OpenError::Fatal(format!("cannot run ssh: {error}")))?;
+    /// Opens a root shell on `host`, and prompts for sudo's password if `password` has none that works.
+    pub(super) fn open(host: &str, user: &str, password: &mut Option<String>) -> Result<Session, OpenError> {
+        let session = Session::spawn(host, user)
+            .map_err(|error| OpenError::Fatal(format!("cannot run ssh: {error}")))?;
         let mut is_rejected = false;
         loop {
             let mark = session.pipes().receive();
@@ -76,9 +73,11 @@ impl Session {
                     .ok()
                     .filter(|typed| !typed.is_empty());
             }
-            let typed = password
-                .as_ref()
-                .ok_or_else(|| OpenError::Fatal(format!("sudo on {host} needs a password: type it, or pass it on standard input")))?;
+            let typed = password.as_ref().ok_or_else(|| {
+                OpenError::Fatal(format!(
+                    "sudo on {host} needs a password: type it, or pass it on standard input"
+                ))
+            })?;
             session.pipes().send(format!("{typed}\n").as_bytes()).map_err(OpenError::Fatal)?;
             is_rejected = true;
         }

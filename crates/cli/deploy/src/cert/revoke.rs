@@ -173,8 +173,9 @@ fn find_owner(record: &Record, name: &str, only: &str) -> Result<Owner, Failure>
         [owner] => Ok(owner.clone()),
         [] => {
             let incomplete_warning = record.incomplete_warning().unwrap_or_default();
-            let text =
-                format!("no certificate of {name:?} is recorded: `cairn cert list` shows the names\n{incomplete_warning}");
+            let text = format!(
+                "no certificate of {name:?} is recorded: `cairn cert list` shows the names\n{incomplete_warning}"
+            );
             Err(text.trim_end().to_owned().into())
         }
         _ => Err(Failure::args(format!(

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use settings::config::load::{System, LoadOutcome, load};
+use settings::config::load::{LoadOutcome, System, load};
 use settings::flags::{self, FLAGS, Flag, nearest::nearest};
 use settings::invalid::Invalid;
 use settings::line::Line;

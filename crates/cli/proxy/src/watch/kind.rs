@@ -50,7 +50,11 @@ impl WatchMetadata {
 }
 
 impl Kind {
-    pub(super) fn new(watch_metadata: &WatchMetadata, create: &WatchCreateRequest, namespace: &Namespace) -> Kind {
+    pub(super) fn new(
+        watch_metadata: &WatchMetadata,
+        create: &WatchCreateRequest,
+        namespace: &Namespace,
+    ) -> Kind {
         // For a watch an empty key means the smallest key.
         let smallest = Bytes::from_static(b"\0");
         let key = if create.key.is_empty() { &smallest } else { &create.key };

@@ -21,7 +21,7 @@ use transport::Lag;
 
 use super::feed::{End, Taken};
 use super::feeds::{Check, Feeds, Subscription};
-use super::kind::{WatchMetadata, Kind};
+use super::kind::{Kind, WatchMetadata};
 use super::mailbox::Mailbox;
 use super::piece::frame;
 use crate::upstream::MessageStream;

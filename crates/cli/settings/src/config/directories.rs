@@ -60,8 +60,10 @@ impl Directories {
     pub fn of_command(data: &str, wal: &str, name: &str) -> Result<Self, DirectoriesError> {
         let (home, image) =
             (std::env::var("HOME").ok(), places::has_default_home().then_some(data.is_empty()));
-        let found = resolve(&[Self::written(data, wal, name)], None, home.as_deref(), image, &System::FILES).map_err(DirectoriesError::Unresolved)?;
-        misread::check(Some(&found.chosen), found.misread, &System::FILES).map_err(DirectoriesError::Misplaced)?;
+        let found = resolve(&[Self::written(data, wal, name)], None, home.as_deref(), image, &System::FILES)
+            .map_err(DirectoriesError::Unresolved)?;
+        misread::check(Some(&found.chosen), found.misread, &System::FILES)
+            .map_err(DirectoriesError::Misplaced)?;
         Ok(found.chosen)
     }
 

@@ -178,7 +178,7 @@ mod tests {
     use super::places::BITNAMI_DATA;
     use super::*;
     use crate::config::Config;
-    use crate::config::load::{Loaded, LoadOutcome, load};
+    use crate::config::load::{LoadOutcome, Loaded, load};
 
     /// The words are variables, a command line, `@VOLUME` and `+PATH` for what exists. A path that ends in `member` has the
     /// files of a member. Returns the log too.

@@ -9,7 +9,7 @@ use datadir::Data;
 
 use super::directories::{self, Directories, Places};
 use super::image::Container;
-use super::load::{System, LoadOutcome};
+use super::load::{LoadOutcome, System};
 use super::misread::{self, Misreading};
 use super::{Source, backups, cleaned, secret, strays, yaml};
 use crate::flags::{self, Given, Value, parse};
@@ -106,7 +106,8 @@ impl<'a> Reading<'a> {
         let (mut given, source, file) = from_sources(&current.0, &current.1, system, notes)?;
         let mut all = vec![Directories::given(&given)];
         let read = |other: (Vec<String>, Vec<(String, String)>)| {
-            let sources = (other != current).then(|| from_sources(&other.0, &other.1, system, &mut Vec::new()));
+            let sources =
+                (other != current).then(|| from_sources(&other.0, &other.1, system, &mut Vec::new()));
             Some(Directories::given(&sources?.ok()?.0))
         };
         // Two other readings can lead to other directories. An earlier start may have cleaned a value that is now kept because a file with that name exists. And etcd cleans nothing.
@@ -116,7 +117,9 @@ impl<'a> Reading<'a> {
         let Places { chosen: directories, advice, misread } =
             directories::resolve(&all, uncleaned, home(&current.1), image, system)?;
         notes.extend(
-            directories.nearby_member_warning(&given.text("name"), system).map(|text| Note::new(Level::Warn, &text)),
+            directories
+                .nearby_member_warning(&given.text("name"), system)
+                .map(|text| Note::new(Level::Warn, &text)),
         );
         if directories != all[0] {
             let text = |path: &Path| Value::Text(path.display().to_string());

@@ -8,7 +8,7 @@
 use std::io;
 use std::path::Path;
 
-use super::load::{Loaded, System, LoadOutcome, WRONG_SETTING, load, refusal_notes};
+use super::load::{LoadOutcome, Loaded, System, WRONG_SETTING, load, refusal_notes};
 use crate::invalid::Invalid;
 use crate::line::Line;
 use crate::note::Note;
@@ -246,8 +246,11 @@ fn no_address_is_logged_or_refused_with_its_password() {
                 format!("cairn --config-file=c.yml\n{name}: {value}"),
             ] {
                 let Loaded { notes, outcome } = loaded(&case);
-                let error =
-                    if matches!(outcome, LoadOutcome::Serve(_)) { String::new() } else { format!("{outcome:?}") };
+                let error = if matches!(outcome, LoadOutcome::Serve(_)) {
+                    String::new()
+                } else {
+                    format!("{outcome:?}")
+                };
                 let log: String = notes.iter().map(show).chain([error]).collect();
                 assert!(!log.contains("hunter2"), "{case}: {log}");
             }
@@ -282,7 +285,8 @@ fn a_key_in_the_place_of_its_path_is_not_logged() {
     ] {
         let args: Vec<String> = ["cairn".to_owned()].into_iter().chain(args).collect();
         let Loaded { notes, outcome } = load(&Line::read(&args, |_| false), &env, &system);
-        let (LoadOutcome::Stop { stderr, .. } | LoadOutcome::Refuse(Invalid { message: stderr, .. })) = outcome
+        let (LoadOutcome::Stop { stderr, .. } | LoadOutcome::Refuse(Invalid { message: stderr, .. })) =
+            outcome
         else {
             panic!("{args:?}")
         };

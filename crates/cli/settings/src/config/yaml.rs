@@ -128,7 +128,10 @@ impl Reader<'_> {
             _ => &[],
         };
         if let Some(entry) = entries.iter().find(|entry| SECURE.contains(&entry.key.as_str())) {
-            return Err((entry.line, format!("{}: {LATER_DOCUMENTS_IGNORED}; remove the line `---`", entry.name)));
+            return Err((
+                entry.line,
+                format!("{}: {LATER_DOCUMENTS_IGNORED}; remove the line `---`", entry.name),
+            ));
         }
         self.notes.push(Note::new(Level::Warn, LATER_DOCUMENTS_IGNORED).with("line", root.line));
         Ok(())
@@ -144,7 +147,8 @@ impl Reader<'_> {
         {
             return Err(fault);
         }
-        self.notes.push(Note::new(Level::Warn, LATER_DOCUMENTS_IGNORED).with("line", end).text("error", &fault.1));
+        self.notes
+            .push(Note::new(Level::Warn, LATER_DOCUMENTS_IGNORED).with("line", end).text("error", &fault.1));
         Ok(None)
     }
 

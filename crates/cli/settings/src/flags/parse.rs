@@ -158,7 +158,9 @@ pub(crate) fn environment(
         used.push(variable);
     }
     for (name, value) in env.iter().filter(|(_, value)| !value.is_empty()) {
-        let Some(retired) = old(name).filter(|retired| !retired.requests_removed_feature(value)) else { continue };
+        let Some(retired) = old(name).filter(|retired| !retired.requests_removed_feature(value)) else {
+            continue;
+        };
         // The current name takes precedence.
         let set = if retired.is_given(given) { Ok(()) } else { retired.set(given, value) };
         if set.is_err() {

@@ -69,7 +69,9 @@ impl Rules {
                 "localtime" => rules.local_time = boolean_field("localtime", value)?,
                 "compress" => rules.compress = boolean_field("compress", value)?,
                 // Only the type of `filename` is checked, since `--log-outputs` names the file.
-                "filename" if !value.is_string() => return Err(type_mismatch("filename", kind(value), "string")),
+                "filename" if !value.is_string() => {
+                    return Err(type_mismatch("filename", kind(value), "string"));
+                }
                 _ => {}
             }
         }
@@ -151,7 +153,8 @@ mod tests {
 
     #[test]
     fn invalid_json_is_refused_with_etcds_message() {
-        let type_mismatch = |message: &str| format!("invalid log rotation config: json: cannot unmarshal {message}");
+        let type_mismatch =
+            |message: &str| format!("invalid log rotation config: json: cannot unmarshal {message}");
         let cases = [
             (
                 r#"{"maxsize": true}"#,

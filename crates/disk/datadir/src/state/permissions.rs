@@ -161,7 +161,10 @@ impl MemberState {
         };
         conditions.push(held(of_role, StateFile::Replica, ""));
         conditions.extend(has_lost_entries.then(|| held(Condition::LostEntries, StateFile::LostEntries, "")));
-        conditions.extend(differs_from_majority.then(|| held(Condition::DiffersFromMajority, StateFile::DiffersFromMajority, "")));
+        conditions.extend(
+            differs_from_majority
+                .then(|| held(Condition::DiffersFromMajority, StateFile::DiffersFromMajority, "")),
+        );
         conditions
     }
 }

@@ -46,8 +46,13 @@ pub(crate) async fn request_all(host: &impl MembershipHost) -> Vec<Result<u64, C
     join_all(requests).await.into_iter().map(|response| response.map(|response| response.seconds)).collect()
 }
 
-pub(crate) async fn request(host: &impl MembershipHost, other: &apply::Member) -> Result<KeepHistoryResponse, CapabilityError> {
+pub(crate) async fn request(
+    host: &impl MembershipHost,
+    other: &apply::Member,
+) -> Result<KeepHistoryResponse, CapabilityError> {
     let body = capabilities::probe(host, other, client::get(KEEP_HISTORY), TIMEOUT).await?;
-    let response = serde_json::from_slice::<KeepHistoryResponse>(&body).ok().filter(|response| response.member == other.id);
+    let response = serde_json::from_slice::<KeepHistoryResponse>(&body)
+        .ok()
+        .filter(|response| response.member == other.id);
     response.ok_or_else(|| CapabilityError::Silent(capabilities::name(other)))
 }

@@ -34,7 +34,10 @@ pub(super) fn respond(host: &impl RepairHost) -> Response<Bytes> {
     reply(StatusCode::OK, JSON, apply::to_json(&report(host)))
 }
 
-pub(crate) async fn request(host: &impl MembershipHost, other: &apply::Member) -> Result<Report, CapabilityError> {
+pub(crate) async fn request(
+    host: &impl MembershipHost,
+    other: &apply::Member,
+) -> Result<Report, CapabilityError> {
     let body = capabilities::probe(host, other, client::get(LATENCIES), TIMEOUT).await?;
     let report = serde_json::from_slice::<Report>(&body).ok().filter(|report| report.member == other.id);
     report.ok_or_else(|| CapabilityError::Silent(capabilities::name(other)))

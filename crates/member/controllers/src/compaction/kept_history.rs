@@ -136,7 +136,8 @@ mod tests {
 
     #[test]
     fn the_longest_keep_history_of_all_members_applies() {
-        let (old, silent) = (|| Err(CapabilityError::RunsEtcd("m2".into())), || Err(CapabilityError::Silent("m2".into())));
+        let (old, silent) =
+            (|| Err(CapabilityError::RunsEtcd("m2".into())), || Err(CapabilityError::Silent("m2".into())));
         assert_eq!(decide(60, 0, vec![Ok(0), Ok(90)]), Ok(90));
         assert_eq!(decide(0, 60, vec![Ok(0), Ok(60)]), Ok(60), "one member still asks for it");
         assert_eq!(decide(0, 60, vec![Ok(0), Ok(0)]), Ok(0));

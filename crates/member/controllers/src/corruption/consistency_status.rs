@@ -19,8 +19,8 @@ use mvcc::HashKv;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::peer_hashes::{hash_at, request_hashes_of};
 use super::findings::{Findings, Ids, OwnHashes, is_majority};
+use super::peer_hashes::{hash_at, request_hashes_of};
 use super::{ComparisonError, RETRY, compare_compaction, compare_sums};
 use super::{member_lists, raised};
 use crate::calls::repair::report_suspicion;
@@ -54,7 +54,8 @@ impl ConsistencyStatus {
 
     /// Whether this status permits an action.
     pub fn permits(&self, action: Action) -> bool {
-        let conditions = [(self.is_diverged, Condition::DiffersFromMajority), (self.is_undecided(), Condition::Disputed)];
+        let conditions =
+            [(self.is_diverged, Condition::DiffersFromMajority), (self.is_undecided(), Condition::Disputed)];
         conditions.into_iter().all(|(holds, condition)| !holds || condition.allows(action))
     }
 
@@ -89,7 +90,8 @@ impl Comparisons {
 
 /// This member's consistency status. Differences from members that have been removed since are left out.
 pub fn consistency_status(host: &impl LocalMember) -> ConsistencyStatus {
-    let (mut consistency_status, cluster) = (host.phases().comparisons.consistency_status.lock().clone(), host.cluster());
+    let (mut consistency_status, cluster) =
+        (host.phases().comparisons.consistency_status.lock().clone(), host.cluster());
     consistency_status.differing.retain(|id| cluster.members.contains_key(id));
     consistency_status
 }
@@ -190,8 +192,8 @@ async fn review(host: &impl RepairHost) -> bool {
     adopt(host, after.clone());
     if after.is_diverged != before.is_diverged {
         let (dir, is_diverged) = (host.data_dir(), after.is_diverged);
-        let written =
-            host.with_files(move |_, _| dir.update(|state| state.distrust.differs_from_majority = is_diverged));
+        let written = host
+            .with_files(move |_, _| dir.update(|state| state.distrust.differs_from_majority = is_diverged));
         // `with_files` fails only if the process is exiting.
         log_failure(written.await.unwrap_or(Ok(())));
     }
@@ -214,7 +216,10 @@ fn adopt(host: &impl RepairHost, consistency_status: ConsistencyStatus) {
     // Planted: outvoted-member-serves.
     let refuses = !consistency_status.permits(Action::Serve) && !planted::is("outvoted-member-serves");
     host.refuse_keys(refuses.then_some(REASON));
-    let before = std::mem::replace(&mut *host.phases().comparisons.consistency_status.lock(), consistency_status.clone());
+    let before = std::mem::replace(
+        &mut *host.phases().comparisons.consistency_status.lock(),
+        consistency_status.clone(),
+    );
     match (before.is_diverged, consistency_status.is_diverged) {
         (false, true) => tracing::error!("{REASON}"),
         (true, false) => tracing::info!("this member has the data of a majority, and serves keys"),

@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering;
 
 use datadir::Action;
 
-use super::peer_hashes::{hash_at, request_hashes_of};
 use super::findings::{Findings, UNKNOWN_MEMBER};
-use super::{RETRY, raised, consistency_status};
+use super::peer_hashes::{hash_at, request_hashes_of};
+use super::{RETRY, consistency_status, raised};
 use crate::{LocalMember, RepairHost};
 
 /// True if the alarm `CORRUPT` names the leader or an unknown member, so that the leader's data may be damaged.

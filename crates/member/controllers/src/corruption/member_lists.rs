@@ -55,7 +55,9 @@ async fn differs(host: &impl RepairHost, other: &Member) -> Result<Option<String
             && list(&cluster_info.members) != list(host.cluster().members.values())
     };
     for url in membership::urls_of(host, other) {
-        let Some(first) = members::query(host, &url, Signing::Unsigned, PROBE_TIMEOUT).await else { continue };
+        let Some(first) = members::query(host, &url, Signing::Unsigned, PROBE_TIMEOUT).await else {
+            continue;
+        };
         if !is_different(&first.cluster_info) {
             break;
         }

@@ -159,7 +159,7 @@ impl Conditions<'_> {
 
     /// Whether the peer's directory, or this member's, was emptied since the two last connected.
     fn sees_changed_directory(&self, peer: Greeting<'_>) -> bool {
-    // An odd ID belongs to a directory that was created empty. A conversion or a forced start draws an even one.
+        // An odd ID belongs to a directory that was created empty. A conversion or a forced start draws an even one.
         let has_changed = |remembered: u64, now: u64| {
             remembered != 0 && remembered != now && now % 2 == 1 && !planted::is("emptied-disk-admitted")
         };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use datadir::{DataDir, MemberState};
 
 use super::controller::{evaluate, origin, update, with};
-use super::{DirectoryIds, Evidence, IdentityHost, Stop, IdentityDecision};
+use super::{DirectoryIds, Evidence, IdentityDecision, IdentityHost, Stop};
 
 /// How often a member checks whether a peer that has presented a directory ID has started, so that the ID can be stored.
 const INTERVAL: Duration = Duration::from_millis(50);

@@ -9,7 +9,7 @@ use clock::Backoff;
 use futures_util::future::join_all;
 
 use super::controller::{Conflict, evaluate, origin};
-use super::{Evidence, IdentityHost, ProcessStatus, IdentityDecision, outdated};
+use super::{Evidence, IdentityDecision, IdentityHost, ProcessStatus, outdated};
 use crate::Signing;
 use crate::calls::members::{Description, query};
 use crate::joining::ClusterInfo;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::controller::{evaluate, origin, update, with};
-use super::{Evidence, IdentityHost, Probed, IdentityDecision};
+use super::{Evidence, IdentityDecision, IdentityHost, Probed};
 use crate::Signing;
 use crate::calls::hashes::{self, HashError};
 use crate::calls::members::{PROBE_TIMEOUT, query};
@@ -51,7 +51,8 @@ async fn examine(host: &impl IdentityHost, id: u64, url: &str) {
     // A hash reads all data, so it is requested only if an equal hash would confirm the peer.
     let learn = |has_same_hash| with(host, |own, view| own.learn(view, id, theirs, has_same_hash));
     if !learn(false)
-        && evaluate(host, Evidence::Probe { from: id, theirs, has_same_hash: true }) == IdentityDecision::Admit
+        && evaluate(host, Evidence::Probe { from: id, theirs, has_same_hash: true })
+            == IdentityDecision::Admit
         && has_restored_data(host, id, url).await
     {
         learn(true);

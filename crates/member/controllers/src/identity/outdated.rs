@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::controller::evaluate;
-use super::{Evidence, IdentityHost, RECENT, IdentityDecision};
+use super::{Evidence, IdentityDecision, IdentityHost, RECENT};
 use crate::Signing;
 use crate::calls::members::{self, PROBE_TIMEOUT};
 use crate::joining::ClusterInfo;
@@ -120,8 +120,8 @@ async fn find_newer_cluster(host: &impl IdentityHost) -> Option<ClusterInfo> {
         let is_here = |other: &apply::Member| {
             other.id == host.id() || other.peer_urls.iter().any(|url| host.settings().peer_urls.contains(url))
         };
-        let lists_both =
-            cluster_info.members.iter().any(|other| other.id == id) && cluster_info.members.iter().any(is_here);
+        let lists_both = cluster_info.members.iter().any(|other| other.id == id)
+            && cluster_info.members.iter().any(is_here);
         (cluster_info.cluster_id == host.engine().cluster_id() && lists_both).then_some((id, cluster_info))
     };
     let mut requests = Vec::new();

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 
 use super::controller::{Conflict, evaluate, update};
-use super::{Evidence, IdentityHost, IdentityDecision, outdated};
+use super::{Evidence, IdentityDecision, IdentityHost, outdated};
 use crate::calls::keep_history;
 use crate::calls::members::{Description, query};
 use crate::capabilities::{self, CapabilityError};
@@ -151,7 +151,9 @@ async fn raise_fence(
     if let IdentityDecision::Stop(_) = decision(is_current) {
         // Only a member that is known to run etcd prevents the fence. A member that does not respond must not keep two clusters writing.
         let mut others = keep_history::request_all(host).await.into_iter();
-        if let Some(Err(CapabilityError::RunsEtcd(name))) = others.find(|it| matches!(it, Err(CapabilityError::RunsEtcd(_)))) {
+        if let Some(Err(CapabilityError::RunsEtcd(name))) =
+            others.find(|it| matches!(it, Err(CapabilityError::RunsEtcd(_))))
+        {
             let reason = format!(
                 "{replaced}, and member {name} runs etcd, which cannot be fenced: stop that member. {advice}"
             );

@@ -65,7 +65,8 @@ fn a_peer_of_etcd_is_confirmed_by_its_hash_and_by_who_has_started() {
         (true, true, true, true, "restored late, and caught up from another member"),
     ] {
         let (ours, cluster_info) = (cluster(3, started_here), cluster_info(&cluster(3, started_there)));
-        let (mut own, theirs) = (restored(), Probed { cluster_info: &cluster_info, origin: &Origin::default() });
+        let (mut own, theirs) =
+            (restored(), Probed { cluster_info: &cluster_info, origin: &Origin::default() });
         own.learn(view(&ours), 2, theirs, has_same_hash);
         assert_eq!(own.accepts(view(&ours), 2, None), expected, "{case}");
     }
@@ -106,7 +107,11 @@ fn only_recent_requests_of_a_majority_for_this_member_stop_it() {
     let now = view(&cluster);
     assert_eq!(decision(&[2, 3], Some(1), now), IdentityDecision::Stop(Stop::OtherDirectory));
     assert_eq!(decision(&[2, 9], Some(1), now), IdentityDecision::Admit, "one voter and a stranger");
-    assert_eq!(decision(&[2, 3], Some(4), now), IdentityDecision::Admit, "it has the address of another member");
+    assert_eq!(
+        decision(&[2, 3], Some(4), now),
+        IdentityDecision::Admit,
+        "it has the address of another member"
+    );
     assert_eq!(decision(&[2, 3], None, now), IdentityDecision::Admit, "posts may be for another member");
     assert_eq!(decision(&[2, 3], Some(1), View { now: RECENT, ..now }), IdentityDecision::Admit);
     assert_eq!(decision(&[2, 3], Some(1), View { has_leader: true, ..now }), IdentityDecision::Admit);
@@ -131,7 +136,8 @@ fn only_a_majority_with_one_restored_origin_stops_a_member() {
 fn unknown_peers_stop_only_an_outdated_member() {
     let stops = |ours, removed: &[u64], theirs, has_met, responding: &[u64]| {
         let ours = Cluster { removed: removed.iter().copied().collect(), ..cluster(ours, true) };
-        let evidence = Evidence::UnknownPeer { theirs: &cluster_info(&cluster(theirs, true)), has_met, responding };
+        let evidence =
+            Evidence::UnknownPeer { theirs: &cluster_info(&cluster(theirs, true)), has_met, responding };
         decide(&founder(), view(&ours), evidence) == IdentityDecision::Stop(Stop::Outdated)
     };
     assert!(stops(1, &[], 2, true, &[2]), "an old image");
@@ -173,8 +179,11 @@ fn meet(ours: &[Description], theirs: &[Description]) -> IdentityDecision {
     let own = &ours[0];
     let members = own.cluster_info.members.iter().map(|one| (one.id, one.clone())).collect();
     let cluster = Cluster { members, ..Cluster::default() };
-    let view =
-        View { cluster_id: own.cluster_info.cluster_id, urls: &cluster.members[&1].peer_urls, ..view(&cluster) };
+    let view = View {
+        cluster_id: own.cluster_info.cluster_id,
+        urls: &cluster.members[&1].peer_urls,
+        ..view(&cluster)
+    };
     let responding = &[&ours[1..], theirs].concat();
     let is_open = own.status.as_ref().is_some_and(|status| status.serves_for.is_some());
     let machine = Machine {
@@ -232,7 +241,11 @@ fn members_of_one_cluster_are_no_split_brain() {
     assert_eq!(meet(&members[..1], &members[1..]), IdentityDecision::Admit, "it has run etcd meanwhile");
     let mut members = side("voters=2", 10);
     members[1].cluster_info.members = vec![member(1, true)];
-    assert_eq!(meet(&members[..1], &members[1..]), IdentityDecision::Admit, "the other has only the first entries");
+    assert_eq!(
+        meet(&members[..1], &members[1..]),
+        IdentityDecision::Admit,
+        "the other has only the first entries"
+    );
 }
 
 #[test]

@@ -191,7 +191,8 @@ fn initial_member_names(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> R
             }
             Probe::Member(cluster_info) => {
                 // A member that has just started may not have read all initial members from its log yet. Without their names this machine would write other first entries.
-                let initial_member = cluster_info.members.iter().find(|member| member.peer_urls.contains(url));
+                let initial_member =
+                    cluster_info.members.iter().find(|member| member.peer_urls.contains(url));
                 let too_early = || format!("{url} has just started, and has not loaded its member list yet");
                 names.push(initial_member.ok_or_else(too_early)?.name.clone());
             }
@@ -336,7 +337,10 @@ mod tests {
                     machine.data = Some(Data { cluster: CLUSTER, acknowledged: false, has_served: false });
                 }
                 Decision::Join => {
-                    let served = probes.iter().filter_map(Probe::member).find(|cluster_info| cluster_info.has_served());
+                    let served = probes
+                        .iter()
+                        .filter_map(Probe::member)
+                        .find(|cluster_info| cluster_info.has_served());
                     let cluster = served.map_or(0, |cluster_info| cluster_info.cluster_id);
                     self.machines[at].data = Some(Data { cluster, acknowledged: true, has_served: true });
                 }

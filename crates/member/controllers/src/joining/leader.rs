@@ -248,7 +248,8 @@ fn decide_admission(
             ));
         }
         // The limit is checked here, so that the former member is not removed for an addition that would fail.
-        let other_learners = Vec::from_iter(others().filter(|member| member.is_learner).map(|member| member.id));
+        let other_learners =
+            Vec::from_iter(others().filter(|member| member.is_learner).map(|member| member.id));
         if other_learners.len() >= learners.limit {
             let advice = disconnected_advice(cluster, other_learners, &connected_for);
             return Admission::Refuse(format!(
@@ -372,11 +373,14 @@ mod tests {
     }
 
     fn judged(cluster: &Cluster, name: &str, host: &str, connected: &[u64]) -> Admission {
-        decide_admission(cluster, &request(name, host), None, PROMOTED, |id| connected.contains(&id).then_some(LONG))
+        decide_admission(cluster, &request(name, host), None, PROMOTED, |id| {
+            connected.contains(&id).then_some(LONG)
+        })
     }
 
     fn refusal(cluster: &Cluster, request: &JoinRequest, connected: &[u64]) -> String {
-        match decide_admission(cluster, request, None, PROMOTED, |id| connected.contains(&id).then_some(LONG)) {
+        match decide_admission(cluster, request, None, PROMOTED, |id| connected.contains(&id).then_some(LONG))
+        {
             Admission::Refuse(reason) => reason,
             other => panic!("{other:?}"),
         }
@@ -401,7 +405,10 @@ mod tests {
         );
         let restarted = |id| Some(if id == 1 { Duration::from_millis(1) } else { LONG });
         let admission = decide_admission(&three, &request("a", "a"), None, PROMOTED, restarted);
-        assert!(matches!(admission, Admission::Refuse(_)), "a member that has just started runs: {admission:?}");
+        assert!(
+            matches!(admission, Admission::Refuse(_)),
+            "a member that has just started runs: {admission:?}"
+        );
     }
 
     #[test]
@@ -413,7 +420,9 @@ mod tests {
             })
         };
         assert_eq!(judged(2, &[2, 3, 4]), Admission::Replace(1));
-        assert!(matches!(judged(1, &[2, 3, 4]), Admission::Refuse(reason) if reason.contains("--max-learners")));
+        assert!(
+            matches!(judged(1, &[2, 3, 4]), Admission::Refuse(reason) if reason.contains("--max-learners"))
+        );
         assert!(matches!(judged(2, &[2, 4]), Admission::Refuse(reason) if reason.contains("no quorum")));
     }
 
@@ -449,7 +458,9 @@ mod tests {
         let mut four = cluster("abcD");
         let added = four.members.get_mut(&4).unwrap();
         (added.name, added.client_urls) = (String::new(), Vec::new());
-        let judged = |added| decide_admission(&four, &request("d", "d"), added, PROMOTED, |id| (id < 4).then_some(LONG));
+        let judged = |added| {
+            decide_admission(&four, &request("d", "d"), added, PROMOTED, |id| (id < 4).then_some(LONG))
+        };
         assert_eq!(judged(Some(4)), Admission::Added);
         assert_eq!(judged(None), Admission::Replace(4), "it may have started, and lost its disk");
     }

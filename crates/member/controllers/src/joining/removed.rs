@@ -54,7 +54,8 @@ pub async fn is_confirmed(network: &impl Transport, settings: &ControllerSetting
     }
     let probes = join_all(probes).await;
     let serving = || probes.iter().filter_map(Probe::member).filter(|cluster_info| cluster_info.has_served());
-    serving().next().is_some() && serving().flat_map(|cluster_info| &cluster_info.members).all(|member| member.id != id)
+    serving().next().is_some()
+        && serving().flat_map(|cluster_info| &cluster_info.members).all(|member| member.id != id)
 }
 
 /// Records the token of a member that has caught up, and deletes the data of its predecessors in this cluster.

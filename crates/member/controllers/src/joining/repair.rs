@@ -372,7 +372,8 @@ pub async fn grant_repair(leader: &impl RepairHost, request: &RepairRequest) -> 
         return Err(RepairError::NotLeader);
     }
     let hard_state = leader.raft_status().hard_state;
-    let (conditions, lists) = tokio::join!(request_conditions(leader, request), member_lists::compare(leader));
+    let (conditions, lists) =
+        tokio::join!(request_conditions(leader, request), member_lists::compare(leader));
     lists.map_err(|error| JoinRequestError::Refused(error.to_string()))?;
     let memory = &mut leader.joins().0.lock().await.repairs;
     memory.enter(hard_state.term);
@@ -421,7 +422,10 @@ pub async fn grant_repair(leader: &impl RepairHost, request: &RepairRequest) -> 
 }
 
 /// Queries the process at the requester's peer URLs, and all connected members. Returns their conditions by peer URL.
-async fn request_conditions(leader: &impl RepairHost, request: &RepairRequest) -> BTreeMap<String, Condition> {
+async fn request_conditions(
+    leader: &impl RepairHost,
+    request: &RepairRequest,
+) -> BTreeMap<String, Condition> {
     let cluster = leader.cluster();
     let Ok(place) = Place::of(&cluster, request) else { return BTreeMap::new() };
     let is_asked = |member: &&Member| {

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use http::StatusCode;
 use peer::client::{self, ClientError};
 
-use super::bootstrap::{Applicant, Decision, ClusterInfo, Probe, decide};
+use super::bootstrap::{Applicant, ClusterInfo, Decision, Probe, decide};
 use super::leader::{JoinRequest, JoinRequestError};
 use super::repair::{Grant, RepairError, RepairRequest};
 use crate::calls::members::PROBE_TIMEOUT;
@@ -102,7 +102,9 @@ pub async fn request_repair(
         let mut named = Vec::new();
         for (url, probe) in next.iter().zip(&probes) {
             // Another cluster may have the address by now.
-            if let Some(cluster_info) = probe.member().filter(|cluster_info| cluster_info.cluster_id == cluster_id) {
+            if let Some(cluster_info) =
+                probe.member().filter(|cluster_info| cluster_info.cluster_id == cluster_id)
+            {
                 members.push(url.clone());
                 named.extend(cluster_info.members.iter().flat_map(|member| member.peer_urls.iter().cloned()));
             }

@@ -92,7 +92,8 @@ pub(crate) async fn run(host: &impl RepairHost) {
         let leads = *leader.borrow_and_update() == host.id();
         if leads && !host.raft().is_alone() {
             if term_state.term != host.raft().term() {
-                term_state = TermState { term: host.raft().term(), syncs: term_state.syncs, ..TermState::default() };
+                term_state =
+                    TermState { term: host.raft().term(), syncs: term_state.syncs, ..TermState::default() };
             }
             term_state.review(host).await;
             if term_state.is_alert {
@@ -163,8 +164,7 @@ impl TermState {
         if self.interval.replace(interval) != Some(interval) {
             (self.syncs, _) = *host.leadership().placement.syncs.lock();
             let faster = self.gains.add(&poll);
-            self.polls_without_key =
-                if poll.lacks_key(host.id()) { self.polls_without_key + 1 } else { 0 };
+            self.polls_without_key = if poll.lacks_key(host.id()) { self.polls_without_key + 1 } else { 0 };
             // Writes wait during a transfer, so the attempts back off.
             if self.polls_without_key > 1 && self.polls_without_key.is_power_of_two() {
                 move_to_key_holder(host, &poll).await;

@@ -180,8 +180,7 @@ impl Gains {
 
     /// Adds the result of a poll. Returns the members whose gain has lasted long enough for a move.
     pub(super) fn add(&mut self, poll: &VoterPoll) -> Vec<u64> {
-        let faster =
-            poll.reports.iter().filter(|(id, report)| report.is_fit && poll.has_large_gain(**id));
+        let faster = poll.reports.iter().filter(|(id, report)| report.is_fit && poll.has_large_gain(**id));
         self.streaks = faster.map(|(id, _)| (*id, self.streaks.get(id).unwrap_or(&0) + 1)).collect();
         self.calm = if self.is_empty() { self.calm + 1 } else { 0 };
         if self.calm >= DAY && self.patience != Patience::UNLIMITED {

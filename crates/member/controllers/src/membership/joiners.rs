@@ -1,6 +1,6 @@
 //! Checks the permission and the flags for a machine's request to join, and for the promotion of learners. [`crate::joining`] then makes the decisions.
 
-use api::access::{self, Route, AccessDecision};
+use api::access::{self, AccessDecision, Route};
 use apply::Member;
 use bytes::Bytes;
 use http::Request;

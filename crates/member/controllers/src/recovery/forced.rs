@@ -4,7 +4,7 @@
 //!
 //! No log entry contains the raise. A member that joins later has no entries, and so gets the raised revision in a snapshot.
 
-use apply::recovery::{RecoveryFacts, Surviving, RecoveryDecision, RecoveryKind};
+use apply::recovery::{RecoveryDecision, RecoveryFacts, RecoveryKind, Surviving};
 use backend::Backend;
 use backup::{Parent, default_bump};
 use datadir::{DataDir, MemberState, Raise};
@@ -66,7 +66,9 @@ pub async fn force(
     let compared = compare(tail, survivors, facts, keep).await?;
     match compared.verdict {
         RecoveryDecision::Continue => {}
-        RecoveryDecision::RaiseRevision => record(dir, Raise { parent: compared.parent.or(raise.parent), ..raise })?,
+        RecoveryDecision::RaiseRevision => {
+            record(dir, Raise { parent: compared.parent.or(raise.parent), ..raise })?
+        }
         _ => return Ok(compared),
     }
     alone(settings, backend, stored, incarnation)?;

@@ -5,7 +5,7 @@
 //! Committed entries always replace uncommitted ones. Among uncommitted ones Raft's order of logs decides, since a write can be
 //! acknowledged before any survivor knows that it is committed.
 
-use apply::recovery::{RecoveryFacts, Surviving, RecoveryDecision, decide};
+use apply::recovery::{RecoveryDecision, RecoveryFacts, Surviving, decide};
 use backup::Parent;
 use raft::{Entry, EntryKind, Index, Term};
 use wal::LogReader;
@@ -49,11 +49,11 @@ pub trait Survivor {
 
     /// The term of the entry `after`, and some of the entries that follow it. None if its log does not have that entry.
     fn read(&self, after: Index) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, ReadError>>;
-    }
+}
 
-    /// Why the log of a survivor cannot be read.
-    #[derive(Debug, thiserror::Error)]
-    pub enum ReadError {
+/// Why the log of a survivor cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
     /// The log is in the backups, and reading them has failed.
     #[error("{0}")]
     Backups(backup::Error),
@@ -63,7 +63,7 @@ pub trait Survivor {
     /// The request to the survivor has failed, or its response is malformed.
     #[error("{0}")]
     Request(String),
-    }
+}
 
 /// The end of the local log, from its last committed request on.
 #[derive(Clone)]
@@ -229,7 +229,8 @@ impl Tail {
                     (after, read) = (start, survivor.read(start).await);
                 }
             }
-            let (term, mut entries) = read.map_err(|error| comparison.failure = Some(error.to_string())).ok()??;
+            let (term, mut entries) =
+                read.map_err(|error| comparison.failure = Some(error.to_string())).ok()??;
             if self.term_at(after) != Some(term) {
                 comparison.is_other_history = after <= self.committed;
                 return None;
@@ -308,7 +309,9 @@ pub async fn compare<E>(
         for (at, comparison) in comparisons.iter_mut().enumerate() {
             let (survivor, mut cursor) = (&survivors[at], None);
             while let Some(entries) = tail.next_batch(survivor, comparison, &mut cursor).await {
-                if decide(RecoveryFacts { surviving: Surviving::Entries, ..facts }) != RecoveryDecision::TakeEntries {
+                if decide(RecoveryFacts { surviving: Surviving::Entries, ..facts })
+                    != RecoveryDecision::TakeEntries
+                {
                     facts.surviving = Surviving::Entries;
                     break;
                 }

@@ -210,8 +210,11 @@ pub async fn wait_until_replaced(
 
 /// True if no machine responds for `cluster`, and the machines that the flags name have continued without it. Silence alone proves nothing. `former` and `named` are the probes of the recorded peers and of the flags' addresses. With `--initial-cluster`, the other cluster must list this machine's URLs, `place`, or the machine would bootstrap the old cluster again.
 fn is_replaced(cluster: u64, former: &[Probe], named: &[Probe], place: Option<&[String]>) -> bool {
-    let is_alive =
-        former.iter().chain(named).filter_map(Probe::member).any(|cluster_info| cluster_info.cluster_id == cluster);
+    let is_alive = former
+        .iter()
+        .chain(named)
+        .filter_map(Probe::member)
+        .any(|cluster_info| cluster_info.cluster_id == cluster);
     let is_successor = |probe: &Probe| match probe {
         Probe::Member(cluster_info) => place.is_none_or(|own| {
             cluster_info.members.iter().flat_map(|one| &one.peer_urls).any(|url| own.contains(url))

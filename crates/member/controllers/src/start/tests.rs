@@ -108,9 +108,9 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &StepResult) -> Vec<St
 
 #[test]
 fn each_kind_of_start_has_its_steps() {
-    use StepResult::{Admitted, Moved, NoCluster};
     use Data::{Complete, Etcd};
     use Role::{Diverged, Following, Member, Promoted, Promoting};
+    use StepResult::{Admitted, Moved, NoCluster};
     for (role, data, options, reply, expected) in [
         (Member, Data::None, "", NoCluster, "[Search, Bootstrap]"),
         (Member, Data::None, "url", NoCluster, "[Search, ReadBackups, Bootstrap]"),
@@ -191,9 +191,13 @@ fn every_start_ends_and_none_replaces_the_data_of_a_member() {
                 let is_new = role == Role::Member && matches!(data, Data::None | Data::Unused);
                 let is_allowed = |step: &Step| match step {
                     Step::Bootstrap if options.contains(&"existing") => false,
-                    Step::Bootstrap if options.contains(&"backups") && !options.contains(&"allow-empty") => false,
+                    Step::Bootstrap if options.contains(&"backups") && !options.contains(&"allow-empty") => {
+                        false
+                    }
                     // Only the first initial member restores.
-                    Step::Bootstrap if options.contains(&"restoring") && !options.contains(&"after-first") => {
+                    Step::Bootstrap
+                        if options.contains(&"restoring") && !options.contains(&"after-first") =>
+                    {
                         false
                     }
                     Step::Bootstrap | Step::Restore => is_new && reply == StepResult::NoCluster,

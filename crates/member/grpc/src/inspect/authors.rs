@@ -58,7 +58,12 @@ impl<'a> Search<'a> {
         self.failures.iter().filter(|(id, _)| is_needed(**id)).map(|(_, failure)| failure.clone()).collect()
     }
 
-    async fn query_remote(&mut self, processes: Vec<Process>, query: &AuthorQuery, found: &mut BTreeMap<i64, Author>) {
+    async fn query_remote(
+        &mut self,
+        processes: Vec<Process>,
+        query: &AuthorQuery,
+        found: &mut BTreeMap<i64, Author>,
+    ) {
         let Some(rest) = &query.without(found) else { return };
         let Search { member, call, .. } = *self;
         let usable = processes.into_iter().filter(|one| !self.failures.contains_key(&one.id));

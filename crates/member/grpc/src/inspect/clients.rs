@@ -17,11 +17,13 @@ pub(crate) async fn clients(
     call: &Call,
     request: ClientsRequest,
 ) -> Result<ClientsResponse, Status> {
-    let (member, observers, own_request) = (&*handlers.member, Arc::clone(&handlers.observers), request.clone());
+    let (member, observers, own_request) =
+        (&*handlers.member, Arc::clone(&handlers.observers), request.clone());
     let mut all = server::report(member, move |member| of(member, &observers, &own_request)).await;
     if request.whole_cluster {
         let own = std::mem::take(&mut all);
-        let Gathered { reports, missing } = cluster::gather_reports(member, call, CLIENTS, &request, own).await;
+        let Gathered { reports, missing } =
+            cluster::gather_reports(member, call, CLIENTS, &request, own).await;
         reports.into_iter().for_each(|(_, report)| all.add(report, request.connection_limit()));
         all.missing = missing;
     }

@@ -13,7 +13,7 @@ use service::access::{LongCall, Right};
 use service::flow::Flow;
 use tonic::Status;
 
-use super::{RESPONSE_BYTES, read_on_worker, flow};
+use super::{RESPONSE_BYTES, flow, read_on_worker};
 use crate::messages::{RpcOutput, framed};
 use crate::{outgoing, status};
 

@@ -9,7 +9,7 @@ use service::Call;
 use tonic::Status;
 
 use super::authors::Search;
-use super::{RESPONSE_BYTES, read_on_worker, flow, limit};
+use super::{RESPONSE_BYTES, flow, limit, read_on_worker};
 use crate::status;
 
 /// The most excluded prefixes and kinds in a filter. There is a limit because each is compared with every key that is read.

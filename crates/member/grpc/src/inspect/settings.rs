@@ -17,7 +17,8 @@ pub(crate) async fn settings(
 ) -> Result<SettingsResponse, Status> {
     let mut response = of(member);
     if request.whole_cluster {
-        let all = cluster::gather_reports(member, call, SETTINGS, &SettingsRequest::default(), response).await;
+        let all =
+            cluster::gather_reports(member, call, SETTINGS, &SettingsRequest::default(), response).await;
         response = api::settings::compare(all.reports, all.missing);
     }
     Ok(SettingsResponse { header: Some(member.header(0)), ..response })
@@ -27,7 +28,8 @@ pub(crate) async fn settings(
 pub(super) fn of(member: &Member) -> SettingsResponse {
     let (config, duties) = (member.config(), &member.config().duties);
     let mut settings = config.flags.0.clone();
-    settings.retain(|one| !member.replication.is_replica() || !MEMBER_ONLY_FLAGS.contains(&one.name.as_str()));
+    settings
+        .retain(|one| !member.replication.is_replica() || !MEMBER_ONLY_FLAGS.contains(&one.name.as_str()));
     for setting in &mut settings {
         let Some(own) = setting.values.first_mut() else { continue };
         own.processes = vec![duties.name.clone()];

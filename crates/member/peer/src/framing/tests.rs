@@ -135,7 +135,11 @@ fn an_incomplete_frame_gives_no_message() {
         for end in 0..bytes.len() {
             let (received, broken) = read(kind, [bytes.slice(..end)]);
             assert_eq!(broken, None);
-            assert_eq!(received, with_heartbeats(messages())[..received.len()], "a beginning of it, up to byte {end}");
+            assert_eq!(
+                received,
+                with_heartbeats(messages())[..received.len()],
+                "a beginning of it, up to byte {end}"
+            );
         }
     }
 }

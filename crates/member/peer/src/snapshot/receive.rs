@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use super::confirm::is_denied;
 use super::{Arriving, Delivery};
-use crate::budget::{Budget, Share, OVER_BUDGET};
+use crate::budget::{Budget, OVER_BUDGET, Share};
 use crate::events::{Measured, Receipt, SuspectMessage, TransferError};
 use crate::hub::Hub;
 use crate::identity::{self, DATABASE_CRC};
@@ -77,7 +77,8 @@ pub(crate) async fn receive(hub: &Arc<Hub>, request: Request<Incoming>) -> Resul
         bad(&why.to_string())
     })?;
     let result = store(hub, message, index, is_pairs, live_bytes, &mut source).await;
-    hub.events.transfer_ended(hub.settings.id, result.clone().map_err(|(_, why)| TransferError::Declined(why)));
+    hub.events
+        .transfer_ended(hub.settings.id, result.clone().map_err(|(_, why)| TransferError::Declined(why)));
     if result.is_err() {
         tokio::spawn(async move {
             tokio::time::sleep(LINGER).await;
@@ -123,8 +124,9 @@ async fn store(
         hub.events.receive_snapshot(message, saved.file, receipt);
         (saved.bytes, saved.syncing)
     };
-    let response =
-        response.await.unwrap_or_else(|_| Err("the receiving member did not process the snapshot".to_owned()));
+    let response = response
+        .await
+        .unwrap_or_else(|_| Err("the receiving member did not process the snapshot".to_owned()));
     count(&counters.received_bytes, bytes as usize);
     if let Err(why) = response {
         count(&counters.snapshot_receive_failures, 1);

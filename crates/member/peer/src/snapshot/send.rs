@@ -22,8 +22,8 @@ use crate::hub::Hub;
 use crate::identity::{self, DATABASE_CRC};
 use crate::link::{Link, UnderWay, count};
 use crate::paths;
-use crate::signature::BodySignature;
 use crate::post_outcome::{PostOutcome, post_outcome};
+use crate::signature::BodySignature;
 
 /// The time for the receiver to make a database durable and check it, once it has all of it. Each MiB adds a second.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(120);

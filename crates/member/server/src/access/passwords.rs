@@ -388,7 +388,8 @@ mod tests {
 
     #[test]
     fn a_light_client_precedes_one_that_fills_the_queue() {
-        let (mut state, modest) = (QueueState { completed: 1, ..QueueState::default() }, "127.0.0.1:1".parse().ok());
+        let (mut state, modest) =
+            (QueueState { completed: 1, ..QueueState::default() }, "127.0.0.1:1".parse().ok());
         while state.add(None, Box::new(|| false)).is_ok() {}
         state.add(modest, Box::new(|| true)).unwrap();
         state.remove(0);

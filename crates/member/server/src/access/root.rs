@@ -139,7 +139,9 @@ pub fn is_port_unprotected(member: &Member) -> bool {
 
 /// Returns once authentication is enabled, or the password has no effect. Each step can be repeated, so all members may do this at once.
 pub(crate) async fn enable_authentication(member: &Member, password: &RootPassword) {
-    if effect(member) == Some(Effect::EnableAuthentication) && password.effect(member, true) != Effect::EnableAuthentication {
+    if effect(member) == Some(Effect::EnableAuthentication)
+        && password.effect(member, true) != Effect::EnableAuthentication
+    {
         // The effect depends on whether the cluster has data, which a new member knows only once it has caught up.
         member.published().await;
     }
@@ -213,10 +215,16 @@ mod tests {
         for (setup, facts @ [is_in_use, has_initial_ids, created_cluster]) in combinations() {
             let effect = effect(setup, facts);
             let is_added = !has_initial_ids && !created_cluster;
-            assert!(!(is_added && is_in_use && effect == Effect::EnableAuthentication), "{setup:?} {facts:?}");
+            assert!(
+                !(is_added && is_in_use && effect == Effect::EnableAuthentication),
+                "{setup:?} {facts:?}"
+            );
             assert!(!(setup.opens_port() && effect == Effect::Ignore), "{setup:?} {facts:?}");
             assert!(is_in_use || effect == Effect::EnableAuthentication, "{setup:?} {facts:?}");
-            assert_eq!(self::effect(PasswordSetup { is_required: true, ..setup }, facts), Effect::EnableAuthentication);
+            assert_eq!(
+                self::effect(PasswordSetup { is_required: true, ..setup }, facts),
+                Effect::EnableAuthentication
+            );
         }
     }
 
@@ -225,7 +233,11 @@ mod tests {
         for (setup, facts @ [is_in_use, has_initial_ids, _]) in combinations() {
             if is_in_use && has_initial_ids {
                 let is_spared = setup.may_be_etcds_image && setup.has_port;
-                assert_eq!(effect(setup, facts) == Effect::EnableAuthentication, !is_spared, "{setup:?} {facts:?}");
+                assert_eq!(
+                    effect(setup, facts) == Effect::EnableAuthentication,
+                    !is_spared,
+                    "{setup:?} {facts:?}"
+                );
             }
         }
     }

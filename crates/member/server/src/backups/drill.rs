@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::Path;
 
 use api::key_range::KeyRange;
-use backup::{Archive, Error, Budget, Route};
+use backup::{Archive, Budget, Error, Route};
 use tokio::runtime::Handle;
 
 use crate::jobs::{Job, Needs, check_room, check_start};

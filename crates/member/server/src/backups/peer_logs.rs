@@ -57,7 +57,9 @@ impl PeerLogs {
         let (term, now) = (member.raft().term(), member.now());
         silent_since.take_if(|(earlier, _)| no_response.is_none() || *earlier != term);
         match no_response {
-            Some(error) if now < silent_since.get_or_insert((term, now)).1 + MAX_WAIT => Err(backup::Error::Local(error)),
+            Some(error) if now < silent_since.get_or_insert((term, now)).1 + MAX_WAIT => {
+                Err(backup::Error::Local(error))
+            }
             _ => Ok(None),
         }
     }

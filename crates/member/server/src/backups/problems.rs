@@ -27,7 +27,9 @@ pub fn backup_problems(member: &Member) -> Vec<Problem> {
         );
         Kind::OldClusterRuns.with(fact).instead(step).about(format!("{:x}", source.cluster))
     });
-    source_clusters.chain(status_problems(&status, plan.increments, plan.drills.as_ref(), elected, now)).collect()
+    source_clusters
+        .chain(status_problems(&status, plan.increments, plan.drills.as_ref(), elected, now))
+        .collect()
 }
 
 /// The problems that follow from the status of the backups. Nothing counts as overdue until the leader, elected at `elected`, has had time to do it. So a cluster that was stopped for a day raises no warning.
@@ -54,8 +56,9 @@ fn status_problems(
             .push(Kind::BackupOld.advise(format!("No backup has been written since {}.", time_text(newest))));
     }
     let drill_deadline = now - DRILL_LATE;
-    let was_due =
-        |drills: &Schedule| status.drilled.is_none_or(|last| last < drill_deadline && drills.is_due(last, drill_deadline));
+    let was_due = |drills: &Schedule| {
+        status.drilled.is_none_or(|last| last < drill_deadline && drills.is_due(last, drill_deadline))
+    };
     if elected < drill_deadline && drills.is_some_and(was_due) {
         found.push(Kind::BackupUnverified.advise(
             "A restore drill (a test restore of the newest backup) is overdue: none has succeeded on \

@@ -9,8 +9,8 @@ use apply::backups::Change;
 use apply::snapshot::Format;
 use apply::{Cluster, Published};
 use backup::{
-    Archive, DataOrigin, Control, Error, Full, Moment, TimeIndex, Origin, Route, Source, PendingFull, Unrestored,
-    time_text, unix_time,
+    Archive, Control, DataOrigin, Error, Full, Moment, Origin, PendingFull, Route, Source, TimeIndex,
+    Unrestored, time_text, unix_time,
 };
 use clock::Backoff;
 use controllers::backups::{self, QuorumRequests};
@@ -368,7 +368,9 @@ impl Source for ThisMember {
     ) -> Result<Option<(Term, Vec<Entry>)>, Error> {
         // After a promotion, a further increment would make this timeline compete with that of the promoted replica. The last increment of a member that is stopping does not.
         if crate::is_superseded(&self.member) && !self.member.phases.stopping.is_set() {
-            return Err(Error::local("a promoted replica has replaced this cluster, and now writes the backups"));
+            return Err(Error::local(
+                "a promoted replica has replaced this cluster, and now writes the backups",
+            ));
         }
         let reader = self.reader.clone();
         let reading = spawn::blocking(move || reader.read(after, upto, bytes));

@@ -2,7 +2,7 @@
 //!
 //! The link exists if scripts for etcd may manage the member: the member was converted from etcd, was started or restored by a binary with one of etcd's names, or already has such a file. Other members have no link, so that earlier releases can open their directories.
 
-use datadir::{MemberState, DbHardLink};
+use datadir::{DbHardLink, MemberState};
 use migrate::etcd_folders;
 
 use super::{StartError, file_time};

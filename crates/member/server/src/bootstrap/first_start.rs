@@ -11,7 +11,7 @@ use controllers::membership::versions;
 use raft::{Entry, HardState};
 
 use crate::bootstrap::urls;
-use crate::calls::members::{self, Failures, ClusterInfo};
+use crate::calls::members::{self, ClusterInfo, Failures};
 use crate::config::{ClusterState, Config};
 use crate::controller_host::PeerClient;
 
@@ -51,11 +51,11 @@ pub(crate) fn decide(config: &Config) -> Result<FirstStart, String> {
 /// The members in `--initial-cluster`, in the order of their ids.
 fn named(config: &Config) -> Result<BTreeMap<u64, Member>, String> {
     initial_members(&config.duties.initial_cluster, &config.cluster_token).map_err(|error| error.to_string())
-    }
+}
 
-    /// Why the initial members cannot get their IDs. The messages are etcd's.
-    #[derive(Debug, thiserror::Error)]
-    pub enum MemberIdError {
+/// Why the initial members cannot get their IDs. The messages are etcd's.
+#[derive(Debug, thiserror::Error)]
+pub enum MemberIdError {
     /// A member's peer URLs and the token hash to 0, which means "no member".
     #[error("cannot use 0 as member id")]
     Zero,
@@ -69,13 +69,16 @@ fn named(config: &Config) -> Result<BTreeMap<u64, Member>, String> {
         /// The name of the other member.
         second: String,
     },
-    }
+}
 
 /// The initial members of a new cluster by their IDs. `named` maps each member's name to its peer URLs.
 ///
 /// # Errors
 /// Two members would have the same ID, or an ID would be 0.
-pub fn initial_members(named: &BTreeMap<String, Vec<String>>, token: &str) -> Result<BTreeMap<u64, Member>, MemberIdError> {
+pub fn initial_members(
+    named: &BTreeMap<String, Vec<String>>,
+    token: &str,
+) -> Result<BTreeMap<u64, Member>, MemberIdError> {
     let mut members = BTreeMap::new();
     for (name, peer_urls) in named {
         let mut peer_urls = peer_urls.clone();
@@ -107,7 +110,9 @@ fn create_cluster(config: &Config) -> Result<FirstStart, String> {
     if !urls.is_empty() {
         // Detects a lost disk: the other members know that a member with this ID has run, and rely on its votes and acknowledgments.
         let limit = config.bootstrap_timeout;
-        let known = members::request_from_any(&PeerClient::of(config), urls, limit, Failures::Expected, |_| true).ok();
+        let known =
+            members::request_from_any(&PeerClient::of(config), urls, limit, Failures::Expected, |_| true)
+                .ok();
         if known.is_some_and(|known| was_started(&known.members, id)) {
             return Err(already_bootstrapped(config, id));
         }
@@ -145,9 +150,16 @@ fn was_started(members: &[Member], id: u64) -> bool {
 fn join(config: &Config) -> Result<FirstStart, String> {
     let named = named(config)?;
     let urls = others_urls(named.values(), &config.duties.name);
-    let matches_flags = |known: &ClusterInfo| find_own_id(&named, &known.members, &config.duties.name).is_ok();
-    let known = members::request_from_any(&PeerClient::of(config), urls, JOIN_TIMEOUT, Failures::Logged, matches_flags)
-        .map_err(|error| format!("cannot fetch cluster info from peer urls: {error}"))?;
+    let matches_flags =
+        |known: &ClusterInfo| find_own_id(&named, &known.members, &config.duties.name).is_ok();
+    let known = members::request_from_any(
+        &PeerClient::of(config),
+        urls,
+        JOIN_TIMEOUT,
+        Failures::Logged,
+        matches_flags,
+    )
+    .map_err(|error| format!("cannot fetch cluster info from peer urls: {error}"))?;
     let validation_error = |error| format!("error validating peerURLs {}: {error}", show(&known));
     let own = find_own_id(&named, &known.members, &config.duties.name).map_err(validation_error)?;
     let others: Vec<Member> = known.members.iter().filter(|member| member.id != own).cloned().collect();

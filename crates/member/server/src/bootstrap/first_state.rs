@@ -18,7 +18,8 @@ pub(super) fn record(config: &Config, start: &FirstStart) -> Result<(), datadir:
     let requests = join_all(urls.map(|url| query(&peers, url, Signing::Unsigned, PROBE_TIMEOUT)));
     let responses = members::wait(requests).unwrap_or_default();
     // A process that is left over from before a restore has the wrong origin. It is recognized by not listing this member.
-    let lists_this_member = |response: &Description| response.cluster_info.members.iter().any(|other| other.id == start.id);
+    let lists_this_member =
+        |response: &Description| response.cluster_info.members.iter().any(|other| other.id == start.id);
     let current = responses.into_iter().flatten().filter(lists_this_member);
     let origin =
         current.map(|response| response.origin).find(|origin| origin.state.is_some()).unwrap_or_default();

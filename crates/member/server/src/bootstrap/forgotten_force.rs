@@ -113,7 +113,8 @@ fn is_copy(config: &Config, forced: &Addresses, own: &[String]) -> bool {
     }
     let Addresses { urls, ports } = addresses(config);
     // With --join, a machine that boots before its network cannot detect its address.
-    let is_unknown = !config.duties.join.is_empty() && urls == controllers::ControllerSettings::default().peer_urls;
+    let is_unknown =
+        !config.duties.join.is_empty() && urls == controllers::ControllerSettings::default().peer_urls;
     if urls == forced.urls || is_unknown {
         // A member may have gained a further port, so only a process with none of the former ports is a copy.
         !ports.is_empty() && !ports.iter().any(|port| forced.ports.contains(port))

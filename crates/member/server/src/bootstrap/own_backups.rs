@@ -29,14 +29,17 @@ pub(crate) struct OwnBackups {
 impl OwnBackups {
     /// Checks whether the cluster of the initial members in `config` has backups that no running member continues.
     pub(crate) async fn check(&mut self, config: &Config) -> Result<StepResult, StartError> {
-        let initial_members =
-            initial_members(&config.duties.initial_cluster, &config.cluster_token).map_err(|error| StartError::Cluster(error.to_string()))?;
+        let initial_members = initial_members(&config.duties.initial_cluster, &config.cluster_token)
+            .map_err(|error| StartError::Cluster(error.to_string()))?;
         let cluster = cluster_id(&Vec::from_iter(initial_members.keys().copied()));
         let mut read = self.read(config, cluster, initial_members.values().map(Member::from).collect()).await;
         if let Err(error) = &read
             && config.ignore_unreadable_backups
         {
-            tracing::warn!(error = error.to_string(), "cannot check --backup-url for earlier backups of this cluster");
+            tracing::warn!(
+                error = error.to_string(),
+                "cannot check --backup-url for earlier backups of this cluster"
+            );
             read = Ok(None);
         }
         let others = initial_members.values().filter(|initial| initial.name != config.duties.name);
@@ -54,7 +57,9 @@ impl OwnBackups {
         let store = config.backup.as_ref().expect("only a member with backups takes this step").store();
         let mut read = match self.read.take() {
             Some((of, unfinished)) if of == cluster => unfinished,
-            _ => Box::pin(on_thread(async move || backup::own_backups(&store, cluster, &initial_members).await)),
+            _ => Box::pin(on_thread(async move || {
+                backup::own_backups(&store, cluster, &initial_members).await
+            })),
         };
         match timeout(INTERVAL, &mut read).await {
             Ok(result) => result,

@@ -104,7 +104,10 @@ mod tests {
             let urls = vec![server_with_members(3), server_with_members(4)];
             let suits = |known: &ClusterInfo| known.members.len() == wanted;
             let (config, limit) = (crate::Config::default(), Duration::from_secs(10));
-            request_from_any(&PeerClient::of(&config), urls, limit, Failures::Logged, suits).unwrap().members.len()
+            request_from_any(&PeerClient::of(&config), urls, limit, Failures::Logged, suits)
+                .unwrap()
+                .members
+                .len()
         };
         assert_eq!(ask(3), 3);
         assert_eq!(ask(4), 4);

@@ -108,8 +108,10 @@ fn check(member: &Member, schedule: &mut Schedule) {
         is_of_earlier_format: file.is_of_earlier_format().unwrap_or(false),
         is_sparse: file.is_sparse(),
         is_disk_short: disk_free(member).is_some_and(|free| free < 2 * (needs.disk + DISK_RESERVE)),
-        is_full_of_free_space: file.has_free_space() && only_looks_full(member.backend().size(), in_use, quota),
-        is_full: quota > 0 && percent(in_use, quota) >= ALERT_PERCENT || member.shared().alarms.get().no_space(),
+        is_full_of_free_space: file.has_free_space()
+            && only_looks_full(member.backend().size(), in_use, quota),
+        is_full: quota > 0 && percent(in_use, quota) >= ALERT_PERCENT
+            || member.shared().alarms.get().no_space(),
     };
     match schedule.decide(space) {
         Decision::NotDue => return member.jobs().not_due(Job::Defragmentation),

@@ -137,7 +137,8 @@ impl Collector for Times {
 
     fn collect(&self) -> Vec<MetricFamily> {
         let family = &*self.0;
-        let exposed = family.all_series.iter().filter(|series| family.labels.is_empty() || series.count() > 0);
+        let exposed =
+            family.all_series.iter().filter(|series| family.labels.is_empty() || series.count() > 0);
         let mut metrics = MetricFamily::default();
         metrics.set_name(family.name.to_owned());
         metrics.set_help(family.help.to_owned());
@@ -210,7 +211,8 @@ mod tests {
         assert!(registry.gather().is_empty());
         times.observe(1, Duration::ZERO);
         let families = registry.gather();
-        let exposed: Vec<&str> = families[0].get_metric()[0].get_label().iter().map(LabelPair::value).collect();
+        let exposed: Vec<&str> =
+            families[0].get_metric()[0].get_label().iter().map(LabelPair::value).collect();
         assert_eq!((families[0].get_metric().len(), exposed), (1, vec!["Put", "false"]));
     }
 }

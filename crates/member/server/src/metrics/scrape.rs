@@ -5,7 +5,7 @@ use std::time::UNIX_EPOCH;
 
 use admission::{Resource, Usage};
 use api::ETCD_VERSION;
-use api::access::{self, Caller, Route, AccessDecision};
+use api::access::{self, AccessDecision, Caller, Route};
 use api::cairnpb::{Problem, Replica, Tenant};
 use api::etcdserverpb::AlarmType;
 use api::problems::Kind;

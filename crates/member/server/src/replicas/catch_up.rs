@@ -6,7 +6,7 @@ use std::convert::Infallible;
 
 use api::cairnpb::PromotionCheck;
 use api::cairnpb::promotion_check::Verdict;
-use apply::recovery::{RecoveryFacts, Surviving, RecoveryKind};
+use apply::recovery::{RecoveryFacts, RecoveryKind, Surviving};
 use backend::Backend;
 use controllers::recovery::survivors::{Batch, Tail, compare};
 use controllers::startup::StoredMember;

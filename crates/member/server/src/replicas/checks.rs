@@ -12,7 +12,7 @@ use controllers::scrub::Scrubber;
 use datadir::{Action, CompetingReplica};
 use futures_util::future::join_all;
 use replica::fence::FenceError;
-use replica::wire::{Call, Request, ReplicaCheck};
+use replica::wire::{Call, ReplicaCheck, Request};
 use replica::{Link as _, ReplicaHost as _};
 use tokio::time::timeout;
 
@@ -51,7 +51,10 @@ pub(super) async fn run(member: &Member, follower: &Follower, plan: Plan) -> (Ve
             Err(why) => ((Verdict::Failed, why), Vec::new()),
         },
         Plan::Unplanned => (
-            verdict(find_competing_cluster(member, follower).await, "no other known member or replica accepts writes"),
+            verdict(
+                find_competing_cluster(member, follower).await,
+                "no other known member or replica accepts writes",
+            ),
             Vec::new(),
         ),
         Plan::Forced => (ok("not checked, because of --force or --copy"), Vec::new()),
@@ -85,7 +88,13 @@ pub(super) async fn run(member: &Member, follower: &Follower, plan: Plan) -> (Ve
         ("disk", verdict(unfit, "the data fit the disk and the quota")),
         ("peer URL", peer_url(member, replica_check.as_ref(), is_planned).await),
         ("joining", joining(member)),
-        ("settings", differences(&follower.as_member, replica_check.as_ref().map(|replica_check| &replica_check.settings))),
+        (
+            "settings",
+            differences(
+                &follower.as_member,
+                replica_check.as_ref().map(|replica_check| &replica_check.settings),
+            ),
+        ),
     ];
     let check = |(name, (verdict, text)): (&str, Finding)| PromotionCheck {
         name: name.to_owned(),
@@ -154,7 +163,12 @@ async fn find_competing_cluster(member: &Member, follower: &Follower) -> Option<
     if let Ok(Some(_)) = read_index {
         return Some(two_sides("the source cluster still has a quorum"));
     }
-    match member.config().dir().state().map_or(Some(CompetingReplica::UNKNOWN), |state| state.peers.competing_replica) {
+    match member
+        .config()
+        .dir()
+        .state()
+        .map_or(Some(CompetingReplica::UNKNOWN), |state| state.peers.competing_replica)
+    {
         Some(rival) if rival == CompetingReplica::UNKNOWN => {
             return Some(
                 "another replica may have announced its promotion, but the record of that cannot be read. If \
@@ -335,8 +349,8 @@ fn default_url_advice(own: &[String], members: &[String]) -> Option<Problem> {
     let text = "The members cannot reach this replica at its default peer URL on localhost, so they would \
         not notice if it were promoted. Set --listen-peer-urls to an address that they can reach. If you \
         will never promote this replica, use an address with 127.0.0.1 to silence this warning.";
-    let is_hidden =
-        own == controllers::ControllerSettings::default().peer_urls && !members.iter().all(|url| is_local(url));
+    let is_hidden = own == controllers::ControllerSettings::default().peer_urls
+        && !members.iter().all(|url| is_local(url));
     is_hidden.then(|| Kind::StandbyUnreachable.with(text))
 }
 

@@ -97,7 +97,8 @@ pub(crate) async fn check_join(config: &Config, record: &Record) -> Result<(), S
         Request { cluster_id, incarnation, replica: record.id, position, call, ..Request::default() };
     config.duties.secret.demand();
     for attempt in 0.. {
-        let request_from = async |url: &String| (url.clone(), link.send(url, request.clone(), GREETING_TIMEOUT).await);
+        let request_from =
+            async |url: &String| (url.clone(), link.send(url, request.clone(), GREETING_TIMEOUT).await);
         let (mut responses, mut problems): (FuturesUnordered<_>, Vec<String>) =
             (config.duties.join.iter().map(request_from).collect(), Vec::new());
         while let Some((url, response)) = responses.next().await {

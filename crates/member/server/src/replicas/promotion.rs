@@ -12,7 +12,7 @@ use api::cairnpb::{PromoteReplicaResponse, Promotion, PromotionCheck};
 use apply::{ChangeFence, FenceAction, Lineage};
 use backup::Failover;
 use controllers::{AutoCompaction, IdentityHost as _};
-use datadir::{CatchUp, ReplicaStage as Stage, CompetingReplica};
+use datadir::{CatchUp, CompetingReplica, ReplicaStage as Stage};
 use futures_util::future::join_all;
 use replica::fence::{self, Claim, FenceError, FenceHost};
 use replica::wire::{Call, Reason, Refusal, Request};
@@ -185,16 +185,23 @@ async fn take_step(
         let announcement = Request { incarnation, replica: member.id(), promoted, ..Request::default() };
         // Only a failover is announced, because a copy must not keep other replicas from a failover.
         if is_failover
-            && let Some(objection) = announce(member, follower, &announcement).await.filter(|_| !choices.force)
+            && let Some(objection) =
+                announce(member, follower, &announcement).await.filter(|_| !choices.force)
         {
             return Err(PromotionError::Refused(checks::two_sides(&objection)));
         }
         let successor = random_id();
         let failover =
             Failover { predecessor: incarnation, at: member.unix_millis(), successor: Some(successor) };
-        commit_promotion(member, successor, checks::age(member, follower), is_failover.then_some(failover), catch_up)
-            .await
-            .map_err(unwritable)?;
+        commit_promotion(
+            member,
+            successor,
+            checks::age(member, follower),
+            is_failover.then_some(failover),
+            catch_up,
+        )
+        .await
+        .map_err(unwritable)?;
         return Ok((true, checks));
     }
     fence::own_fence(member, claim)?;
@@ -237,7 +244,9 @@ async fn raise_fence(
     Ok((false, checks))
 }
 
-fn refuse_if_failed<T>((checks, found): (Vec<PromotionCheck>, T)) -> Result<(Vec<PromotionCheck>, T), PromotionError> {
+fn refuse_if_failed<T>(
+    (checks, found): (Vec<PromotionCheck>, T),
+) -> Result<(Vec<PromotionCheck>, T), PromotionError> {
     let failed = checks.iter().filter(|check| check.verdict() == Verdict::Failed);
     match failed.map(|check| check.text.as_str()).collect::<Vec<_>>().join(". Also, ") {
         text if text.is_empty() => Ok((checks, found)),
@@ -398,7 +407,9 @@ pub(super) async fn record_announcement(member: &Arc<Member>, request: &Request)
         CompetingReplica { incarnation: request.incarnation, id: request.replica, name: name.clone() },
     );
     // A failed write is only logged, because a full disk here must not block the other replica's promotion.
-    if let Ok(Err(error)) = spawn::blocking(move || follower::of(&shared).record_announcement(&shared, &rival)).await {
+    if let Ok(Err(error)) =
+        spawn::blocking(move || follower::of(&shared).record_announcement(&shared, &rival)).await
+    {
         tracing::warn!(
             %error,
             replica = name,

@@ -13,7 +13,7 @@ use http::{Method, StatusCode};
 use prost::Message as _;
 use raft::{Entry, EntryKind, Index, Term};
 use replica::wire::{
-    self, Call, Commands, Leases, NextPiece, Piece, Reason, Refusal, Request, Response, ReplicaCheck,
+    self, Call, Commands, Leases, NextPiece, Piece, Reason, Refusal, ReplicaCheck, Request, Response,
 };
 use replica::{Feed, Link as _, Upstream};
 use service::leases::{LeaseError, leaders_time_to_live};
@@ -218,7 +218,10 @@ impl replica::Host for Member {
                 let reached =
                     self.send(&url, Request::default(), limit).await.map_or(0, |response| response.source.id);
                 Ok(Response {
-                    replica_check: Some(ReplicaCheck { reached, settings: super::promotion::settings(self.config()) }),
+                    replica_check: Some(ReplicaCheck {
+                        reached,
+                        settings: super::promotion::settings(self.config()),
+                    }),
                     ..nothing
                 })
             }

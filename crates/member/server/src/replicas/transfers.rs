@@ -51,7 +51,8 @@ impl Transfers {
         }
         let wanted = usize::try_from(next.bytes).ok().filter(|bytes| (1..PIECE_BYTES).contains(bytes));
         let piece = transfer.read(wanted.unwrap_or(PIECE_BYTES)).await;
-        let has_more = piece.as_ref().is_ok_and(|piece| piece.meta.is_empty() || transfer.offset < piece.length);
+        let has_more =
+            piece.as_ref().is_ok_and(|piece| piece.meta.is_empty() || transfer.offset < piece.length);
         if !has_more {
             self.0.lock().remove(&transfer.template.transfer);
         }

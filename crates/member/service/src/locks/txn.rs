@@ -77,7 +77,12 @@ pub(crate) fn below(name: &Bytes) -> (Bytes, Bytes) {
 /// Counts the keys below a name.
 pub(crate) fn count(name: &Bytes) -> RequestOp {
     let (key, range_end) = below(name);
-    op_of(Operation::RequestRange(RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() }))
+    op_of(Operation::RequestRange(RangeRequest {
+        key,
+        range_end,
+        count_only: true,
+        ..RangeRequest::default()
+    }))
 }
 
 /// The key below a name that was created first.

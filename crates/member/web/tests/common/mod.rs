@@ -17,7 +17,10 @@ use web::{Access, Listeners, Settings};
 /// Settings with timeouts that a busy machine does not reach. That of requests follows from the election timeout.
 pub(crate) fn config(directory: &Path) -> Config {
     Config {
-        duties: server::ControllerSettings { election_timeout: Duration::from_secs(30), ..Default::default() },
+        duties: server::ControllerSettings {
+            election_timeout: Duration::from_secs(30),
+            ..Default::default()
+        },
         max_request_bytes: 10_000,
         no_fsync: true,
         shards: 2,

@@ -83,7 +83,11 @@ impl Drop for NotReadyHandler {
 }
 
 /// Accepts connections until the handler is closed, and returns those that still wait.
-async fn accept_until_closed(port: Listening, reason: fn() -> String, mut closed: watch::Receiver<()>) -> Vec<Incoming> {
+async fn accept_until_closed(
+    port: Listening,
+    reason: fn() -> String,
+    mut closed: watch::Receiver<()>,
+) -> Vec<Incoming> {
     let patient_until = Instant::now() + PATIENCE;
     let mut held = JoinSet::new();
     let mut waiting = Vec::new();

@@ -14,7 +14,7 @@ use crate::cluster::{Cluster, member_row, write_conf_state};
 use crate::extensions::lineage::{Lineage, Succession};
 use crate::machine::Machine;
 use crate::member::Member;
-use crate::recovery::{RecoveryFacts, Surviving, RecoveryDecision, RecoveryKind, decide};
+use crate::recovery::{RecoveryDecision, RecoveryFacts, RecoveryKind, Surviving, decide};
 use crate::rejection::Failure;
 use crate::run::lease_row;
 use crate::snapshot::Installed;
@@ -72,7 +72,11 @@ impl Machine {
             has_every_write: old.successor() == Some(incarnation),
             is_fenced: old.fence.is_some(),
         });
-        self.begin_incarnation(&succession, (decision == RecoveryDecision::RaiseRevision).then_some(bump), is_copy)
+        self.begin_incarnation(
+            &succession,
+            (decision == RecoveryDecision::RaiseRevision).then_some(bump),
+            is_copy,
+        )
     }
 
     /// Applies the empty `entry`, and with it raises the revision by `bump` and compacts for clients, durably and in one transaction.

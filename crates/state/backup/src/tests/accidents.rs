@@ -217,8 +217,12 @@ fn a_copy_with_the_same_url_is_reported_and_never_wins_or_prunes() {
 
             crate::retire(&scene.archive, status.conflicts[0], |_| {}).await.unwrap();
             scene.assert_newest_is_restored().await;
-            let competitors = crate::find(&scene.archive, Until::Newest.into()).await.unwrap().retired_competitors;
-            assert_eq!(competitors.iter().map(|(timeline, _)| *timeline).collect::<Vec<_>>(), status.conflicts);
+            let competitors =
+                crate::find(&scene.archive, Until::Newest.into()).await.unwrap().retired_competitors;
+            assert_eq!(
+                competitors.iter().map(|(timeline, _)| *timeline).collect::<Vec<_>>(),
+                status.conflicts
+            );
             let of_copy = Wanted { timeline: Some(status.conflicts[0]), until: Until::Newest };
             let (found, state) = restore(&scene.archive, of_copy).await.unwrap();
             assert_eq!(Some(state), copy.state(found.moment.index));

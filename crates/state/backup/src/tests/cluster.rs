@@ -32,7 +32,9 @@ use raft::{Entry, EntryKind, Index, Term};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::{Archive, DataOrigin, Control, Error, Job, Moment, TimeIndex, Plan, Route, Source, PendingFull, Unsaved};
+use crate::{
+    Archive, Control, DataOrigin, Error, Job, Moment, PendingFull, Plan, Route, Source, TimeIndex, Unsaved,
+};
 
 /// The time at which tests begin, in seconds since 1970.
 pub(super) const EPOCH: i64 = 1_700_000_000;
@@ -657,7 +659,12 @@ impl Source for Member {
                 }
             }
         });
-        Ok(PendingFull { moment: Moment { time: self.time(), index: meta.index.0, revision }, meta, size, pieces })
+        Ok(PendingFull {
+            moment: Moment { time: self.time(), index: meta.index.0, revision },
+            meta,
+            size,
+            pieces,
+        })
     }
 
     async fn drill(&self, archive: &Archive, route: Route) -> Result<(), Error> {
@@ -665,7 +672,8 @@ impl Source for Member {
         if self.cluster.skips_drills.load(Relaxed) {
             return Err(Error::Skipped("it does not fit".to_owned()));
         }
-        let hash = crate::replay_for_drill(archive, &route, scratch().path(), crate::Budget::Unlimited).await?;
+        let hash =
+            crate::replay_for_drill(archive, &route, scratch().path(), crate::Budget::Unlimited).await?;
         let crate::Target::Entry(index) = route.target else {
             unreachable!("a drill restores the end of a manifest")
         };

@@ -10,7 +10,7 @@ use super::losses::{Machine, store};
 use super::{Bucket, CLUSTER, plan, simulate};
 use crate::planted::{Fault, PLANTED};
 use crate::{
-    Archive, DataOrigin, Catalog, Id, Keys, Member, Objects, Parent, Until, find, own_backups, retire,
+    Archive, Catalog, DataOrigin, Id, Keys, Member, Objects, Parent, Until, find, own_backups, retire,
 };
 
 /// Runs a cluster until it stops cleanly. Returns its timeline, and the disk of a member that has stopped halfway.

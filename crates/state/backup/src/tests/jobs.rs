@@ -212,15 +212,20 @@ fn extra_full_backups_bound_the_replay_and_move_neither_schedule_nor_retention()
     const INTERVAL: u64 = 900;
     simulate(async || {
         let mut scene = Scene::new();
-        scene.plan = Plan { schedule: Schedule::Every(INTERVAL as i64), retention: "2".parse().ok(), ..plan() };
+        scene.plan =
+            Plan { schedule: Schedule::Every(INTERVAL as i64), retention: "2".parse().ok(), ..plan() };
         let mut process = scene.lead(0);
         // About 100 kB per minute to a database that stays smaller, and a new leader every five minutes.
         for second in 1..=7 * INTERVAL / 2 {
             if second % 3 == 0 {
-                let put = PutRequest { key: "hot".into(), value: vec![1; 5_000].into(), ..Default::default() };
+                let put =
+                    PutRequest { key: "hot".into(), value: vec![1; 5_000].into(), ..Default::default() };
                 scene.cluster.commit(InternalRaftRequest { put: Some(put), ..Default::default() });
-                let compaction = CompactionRequest { revision: scene.cluster.last().revision, physical: false };
-                scene.cluster.commit(InternalRaftRequest { compaction: Some(compaction), ..Default::default() });
+                let compaction =
+                    CompactionRequest { revision: scene.cluster.last().revision, physical: false };
+                scene
+                    .cluster
+                    .commit(InternalRaftRequest { compaction: Some(compaction), ..Default::default() });
                 scene.cluster.finish_compaction();
             }
             if second % 300 == 0 {
@@ -232,7 +237,8 @@ fn extra_full_backups_bound_the_replay_and_move_neither_schedule_nor_retention()
         let catalog = Catalog::load(&scene.archive).await.unwrap();
         let [timeline] = &catalog.timelines()[..] else { panic!("one timeline") };
         let manifests: Vec<&Manifest> = timeline.manifests().collect();
-        let regular: Vec<i64> = manifests.iter().filter(|one| !one.full.is_extra).map(|one| one.full.time).collect();
+        let regular: Vec<i64> =
+            manifests.iter().filter(|one| !one.full.is_extra).map(|one| one.full.time).collect();
         assert_eq!(regular.len(), 2);
         assert!((INTERVAL..INTERVAL + 60).contains(&((regular[1] - regular[0]) as u64)), "{regular:?}");
         let [(from, to)] = timeline.ranges(&BTreeMap::new())[..] else { panic!("one range without gaps") };
@@ -243,7 +249,12 @@ fn extra_full_backups_bound_the_replay_and_move_neither_schedule_nor_retention()
         let extras = || manifests.iter().filter(|one| one.full.is_extra);
         assert!(extras().count() >= 5);
         for one in &manifests {
-            assert!(replayed(one) < one.full.size + 100_000, "{} bytes after {}", replayed(one), one.full.size);
+            assert!(
+                replayed(one) < one.full.size + 100_000,
+                "{} bytes after {}",
+                replayed(one),
+                one.full.size
+            );
         }
         let with_extras: u64 = manifests.iter().map(|one| one.full.size + replayed(one)).sum();
         let of_extras: u64 = extras().map(|one| one.full.size).sum();

@@ -14,7 +14,7 @@ use super::{Bucket, CLUSTER, Damage, plan, simulate};
 use crate::manifest::{MANIFESTS, PUBLISHED};
 use crate::planted::{Fault, PLANTED};
 use crate::{
-    Archive, DataOrigin, Catalog, Keys, Moment, Mounted, Objects, Plan, Schedule, Status, Until, Wanted,
+    Archive, Catalog, DataOrigin, Keys, Moment, Mounted, Objects, Plan, Schedule, Status, Until, Wanted,
 };
 
 type Checked = Result<(), String>;

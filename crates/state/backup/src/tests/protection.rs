@@ -104,7 +104,7 @@ fn a_leader_without_the_key_names_the_flag_and_its_successor_leaves_no_gap() {
         cluster.elect(1);
         cluster.write_for(60).await;
         let errors = [bare.control.back_up().await.err(), bare.control.flush().await.err()];
-            let errors = errors.map(|error| error.map(|error| error.to_string()));
+        let errors = errors.map(|error| error.map(|error| error.to_string()));
         for error in errors.into_iter().chain([bare.control.status().error]) {
             assert!(error.unwrap().contains("--backup-key-file=none"));
         }

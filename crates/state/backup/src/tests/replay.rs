@@ -19,7 +19,7 @@ use testkit::Random;
 
 use super::cluster::{Cluster, State, open_snapshot, scratch};
 use super::{Bucket, CLUSTER, keys, plan, simulate};
-use crate::{Archive, Error, Objects, Plan, Budget, Route, Schedule, Until};
+use crate::{Archive, Budget, Error, Objects, Plan, Route, Schedule, Until};
 
 const VALUE: usize = 300_000;
 
@@ -110,7 +110,8 @@ fn a_drill_is_skipped_at_whichever_check_room_is_refused() {
             let count = Cell::new(0);
             let check =
                 |_| if count.replace(count.get() + 1) == refused { Err("full".to_owned()) } else { Ok(()) };
-            let result = crate::replay_for_drill(&archive, &route, scratch().path(), Budget::Shared(&check)).await;
+            let result =
+                crate::replay_for_drill(&archive, &route, scratch().path(), Budget::Shared(&check)).await;
             assert!(matches!(&result, Err(Error::Skipped(why)) if why == "full"), "{refused}: {result:?}");
             assert_eq!(count.get(), refused + 1);
         }

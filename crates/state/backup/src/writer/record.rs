@@ -28,7 +28,8 @@ impl<S: Source> Writer<'_, S> {
     }
 
     async fn commit(&mut self, location: Location, policy: Policy) -> Result<(), Error> {
-        commit(self.source, Change::Writes(location, policy), self.term_state.term.unwrap_or_default()).await?;
+        commit(self.source, Change::Writes(location, policy), self.term_state.term.unwrap_or_default())
+            .await?;
         self.term_state.is_recorded = true;
         Ok(())
     }

@@ -98,7 +98,8 @@ impl<S: Source> Writer<'_, S> {
     /// Whether this member has written the last backups before a planned promotion. The promoted replica has no log from before it,
     /// so only this member can close the gap up to the handover.
     fn owes_tail(&self) -> bool {
-        let has_published = self.term_state.session.as_ref().is_some_and(|session| session.published.is_some());
+        let has_published =
+            self.term_state.session.as_ref().is_some_and(|session| session.published.is_some());
         self.source.cluster().get().lineage.successor().is_some() && (has_published || self.ended.is_some())
     }
 
@@ -122,7 +123,11 @@ impl<S: Source> Writer<'_, S> {
             return closed;
         }
         // This member's own manifest is tried first, since it needs no listing, and the listing may be what has failed.
-        let own = self.term_state.session.as_ref().and_then(|session| ManifestName::parse(session.published.as_ref()?));
+        let own = self
+            .term_state
+            .session
+            .as_ref()
+            .and_then(|session| ManifestName::parse(session.published.as_ref()?));
         if let (Err(_), Some(own)) = (closed, own)
             && tail::save(source, archive, &[own], applied, &mut self.saved).await.is_ok()
         {
@@ -144,7 +149,8 @@ impl<S: Source> Writer<'_, S> {
         }
         let term = source.term();
         let is_own = self.term_state.term == Some(term);
-        let session = self.term_state.session.as_mut().filter(|session| is_own && session.published.is_some());
+        let session =
+            self.term_state.session.as_mut().filter(|session| is_own && session.published.is_some());
         let Some(session) = session else { return Ok(()) };
         // Read the folder, since a member that was paused or partitioned may not know of a newer leader.
         let catalog = within(source, limit, Catalog::of_manifests(archive, &mut self.term_state.cache)).await;

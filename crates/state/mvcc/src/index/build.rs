@@ -3,7 +3,7 @@
 use super::Index;
 use super::keys::{Keys, Sorted as _, common_length, separator};
 use super::leaf_keys::{LeafKeys, weight};
-use super::node::{MAX_NODE_BYTES, Child, FAN_OUT, Inner, MAX_LEAF_KEYS, Leaf};
+use super::node::{Child, FAN_OUT, Inner, Leaf, MAX_LEAF_KEYS, MAX_NODE_BYTES};
 use crate::history::KeyHistory;
 
 /// How many keys a new leaf gets, and how many children a new inner node gets. Nodes start less than full, so that the first writes do not split every leaf.
@@ -37,7 +37,9 @@ impl Builder {
             assert!(last < key, "keys come in order");
             let bytes = self.keys.byte_len() + key.len();
             let packed = || weight(self.keys.len() + 1, common_length(self.keys.get(0), key), bytes);
-            if self.keys.len() == INITIAL_LEAF_KEYS || bytes > MAX_NODE_BYTES / 2 && packed() > MAX_NODE_BYTES / 2 {
+            if self.keys.len() == INITIAL_LEAF_KEYS
+                || bytes > MAX_NODE_BYTES / 2 && packed() > MAX_NODE_BYTES / 2
+            {
                 let separator_key = separator(last, key).to_vec();
                 self.close();
                 self.separator_key = separator_key;
@@ -59,7 +61,8 @@ impl Builder {
                 let mut separators = Keys::new();
                 let mut children = Vec::with_capacity(INITIAL_CHILDREN);
                 children.push(first);
-                while children.len() < INITIAL_CHILDREN && (separators.byte_len() < MAX_NODE_BYTES / 2 || children.len() < 2)
+                while children.len() < INITIAL_CHILDREN
+                    && (separators.byte_len() < MAX_NODE_BYTES / 2 || children.len() < 2)
                 {
                     let Some((separator_key, child)) = nodes.next() else { break };
                     separators.push(&separator_key);

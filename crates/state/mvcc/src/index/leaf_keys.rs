@@ -58,7 +58,8 @@ impl LeafKeys {
         if !key.starts_with(&self.prefix) {
             let shared = common_length(&self.prefix, key);
             let mut suffixes = Keys::new();
-            (0..self.len()).for_each(|at| suffixes.push_joined(&self.prefix[shared..], self.suffixes.get(at)));
+            (0..self.len())
+                .for_each(|at| suffixes.push_joined(&self.prefix[shared..], self.suffixes.get(at)));
             (self.prefix, self.suffixes) = (self.prefix[..shared].into(), suffixes);
         }
         self.suffixes.insert(at, &key[self.prefix.len()..]);

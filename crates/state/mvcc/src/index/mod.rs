@@ -37,7 +37,7 @@ pub(crate) use self::build::Builder;
 pub(crate) use self::keys::common_length;
 use self::keys::{Keys, Sorted};
 use self::node::{Child, Inner, Node};
-use crate::history::{KeyHistory, VersionsLeft, Version};
+use crate::history::{KeyHistory, Version, VersionsLeft};
 use crate::sizes::Sizes;
 
 /// Every key with at least one version that was not compacted.
@@ -93,7 +93,9 @@ impl Index {
         loop {
             work::count(1);
             match node {
-                Node::Leaf(leaf) => return Position { shape: self.shape, children, in_leaf: leaf.keys.search(key) },
+                Node::Leaf(leaf) => {
+                    return Position { shape: self.shape, children, in_leaf: leaf.keys.search(key) };
+                }
                 Node::Inner(inner) => {
                     let at = inner.separators.upper_bound(key);
                     const { assert!(node::FAN_OUT <= u8::MAX as usize) };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::keys::{Keys, Sorted as _, make_room, separator};
 use super::leaf_keys::LeafKeys;
-use crate::history::{KeyHistory, VersionsLeft, Version};
+use crate::history::{KeyHistory, Version, VersionsLeft};
 use crate::sizes::Sizes;
 
 /// The most keys in a leaf; [`FAN_OUT`] is the most children of an inner node. With a million random keys, puts are a fifth slower with 32 than with 64, and hardly faster with 128, while copying a shared node costs more the larger it is.
@@ -71,7 +71,13 @@ impl Child {
     }
 
     /// Adds a version to a key in this subtree. `children` and `in_leaf` lead to the key, as in a [`Position`](super::Position). Nodes that a snapshot shares are copied, others changed in place.
-    pub(super) fn push(&mut self, children: &[u8], in_leaf: Result<usize, usize>, key: &[u8], version: Version) -> Pushed {
+    pub(super) fn push(
+        &mut self,
+        children: &[u8],
+        in_leaf: Result<usize, usize>,
+        key: &[u8],
+        version: Version,
+    ) -> Pushed {
         self.newest = self.newest.max(version.main);
         self.sizes += version.sizes();
         let pushed = match Arc::make_mut(&mut self.node) {
@@ -150,7 +156,13 @@ impl Leaf {
 }
 
 impl Inner {
-    fn push(&mut self, children: &[u8], in_leaf: Result<usize, usize>, key: &[u8], version: Version) -> Pushed {
+    fn push(
+        &mut self,
+        children: &[u8],
+        in_leaf: Result<usize, usize>,
+        key: &[u8],
+        version: Version,
+    ) -> Pushed {
         let at = usize::from(children[0]);
         let Pushed { replaced, split } = self.children[at].push(&children[1..], in_leaf, key, version);
         let Some(split) = split else { return Pushed { replaced, split } };
@@ -228,7 +240,8 @@ impl Node {
             }
             (Node::Inner(a), Node::Inner(b)) => {
                 a.children.len() + b.children.len() <= FAN_OUT * 3 / 4
-                    && a.separators.byte_len() + separator_key.len() + b.separators.byte_len() <= MAX_NODE_BYTES * 3 / 4
+                    && a.separators.byte_len() + separator_key.len() + b.separators.byte_len()
+                        <= MAX_NODE_BYTES * 3 / 4
             }
             _ => unreachable!("all leaves are equally deep"),
         }

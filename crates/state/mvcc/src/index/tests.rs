@@ -12,7 +12,7 @@ use testkit::Random;
 
 use super::build::Builder;
 use super::keys::Sorted as _;
-use super::node::{MAX_NODE_BYTES, FAN_OUT, MAX_LEAF_KEYS, Node};
+use super::node::{FAN_OUT, MAX_LEAF_KEYS, MAX_NODE_BYTES, Node};
 use super::{Child, Direction, Index};
 use crate::history::{KeyHistory, Version};
 use crate::query::RangeQuery;

@@ -11,8 +11,8 @@ use crate::chunks::Chunks;
 use crate::error::ReadError;
 use crate::fetch::Fetch;
 use crate::history::Version;
-use crate::record_cache::RecordCache;
 use crate::record::{Header, Record};
+use crate::record_cache::RecordCache;
 use crate::select::Stored;
 use crate::store::Store;
 

@@ -48,10 +48,11 @@ fn old_times_are_rounded_down_and_gaps_stay_refused() {
 fn times_get_coarser_by_tiers_and_only_those_of_decades_ago_are_dropped() {
     let steps = [(12 * HOUR, 20_000), (HOUR / 2, 16_000), (30, 60_000), (1, 50_000)];
     let mut end = BEGIN;
-    let time_index = with_samples(steps.into_iter().flat_map(|(step, count)| vec![step; count]).map(|step| {
-        end += step;
-        sample(end, end)
-    }));
+    let time_index =
+        with_samples(steps.into_iter().flat_map(|(step, count)| vec![step; count]).map(|step| {
+            end += step;
+            sample(end, end)
+        }));
     assert_eq!(time_index.map().samples().len(), 95_000);
     for (age, resolution) in [(20 * DAY, 60), (300 * DAY, HOUR), (3_650 * DAY, DAY)] {
         let time = (end - age) / resolution * resolution + 10;
@@ -87,9 +88,13 @@ fn samples_of_one_minute_are_merged_unless_time_goes_back() {
 /// Release 0.4.0 has written it in two starts, with one put in each.
 #[test]
 fn a_file_of_the_last_release_is_read() {
-    let (time_index, journal) = (TimeIndex::default(), Journal::new(0xcdf8_1819_4e3a_8c32, 0x8e9e_05c5_2164_694d));
+    let (time_index, journal) =
+        (TimeIndex::default(), Journal::new(0xcdf8_1819_4e3a_8c32, 0x8e9e_05c5_2164_694d));
     assert!(journal.restore(&time_index, include_bytes!("6a416eec.moments"), 7));
-    assert_eq!([2, 3].map(|revision| time_index.written(revision)), [Some(1_798_823_911), Some(1_798_823_925)]);
+    assert_eq!(
+        [2, 3].map(|revision| time_index.written(revision)),
+        [Some(1_798_823_911), Some(1_798_823_925)]
+    );
     assert_eq!([1, 8, 9].map(|ago| time_index.revision_ago(seconds(ago))), [Some(3), Some(2), Some(1)]);
 }
 

@@ -18,8 +18,8 @@ use apply::backups::Change;
 use apply::{Cluster, Machine, Published, Shared, snapshot};
 use backend::{Backend, Storage};
 use backup::{
-    Archive, DataOrigin, Catalog, Control, FailingStore, Id, Keys, Moment, TimeIndex, Mounted, Objects,
-    RestorePoint, Retention, Route, Schedule, Source, PendingFull, Unsaved, Until, Wanted,
+    Archive, Catalog, Control, DataOrigin, FailingStore, Id, Keys, Moment, Mounted, Objects, PendingFull,
+    RestorePoint, Retention, Route, Schedule, Source, TimeIndex, Unsaved, Until, Wanted,
 };
 use bytes::Bytes;
 use clock::Clock;
@@ -509,7 +509,8 @@ impl Source for ThisMember {
     async fn drill(&self, archive: &Archive, route: Route) -> Result<(), backup::Error> {
         let dir = scratch().map_err(|error| backup::Error::Local(error.0))?;
         let expected = backups::expected_hash(&self.member.shared().store, &route);
-        let restored = backup::replay_for_drill(archive, &route, dir.path(), backup::Budget::Unlimited).await?;
+        let restored =
+            backup::replay_for_drill(archive, &route, dir.path(), backup::Budget::Unlimited).await?;
         // Otherwise the drill would compare nothing.
         assert!(expected.is_none_or(|own| own.revision == restored.revision), "{expected:?}, {restored:?}");
         self.view.lock().wrong_drill = backups::check_drill(expected, &route, &restored).err();

@@ -24,8 +24,8 @@ use controllers::repair::record::{LastRepair, RepairBlocker, RepairRecord};
 use controllers::repair::{RepairFiles, Repairs};
 use controllers::snapshots::Snapshots;
 use controllers::{
-    AutoCompaction, CompactionHost, CorruptionHost, ControllerSettings, IdentityHost, LocalMember, Measurement,
-    MembershipHost, Phases, ProposalError, RepairHost, ScrubHost, Signing, Transport,
+    AutoCompaction, CompactionHost, ControllerSettings, CorruptionHost, IdentityHost, LocalMember,
+    Measurement, MembershipHost, Phases, ProposalError, RepairHost, ScrubHost, Signing, Transport,
 };
 use engine::{Engine, Error};
 use http::{HeaderValue, Request, Response, StatusCode};
@@ -211,8 +211,10 @@ pub(crate) async fn respond(thread: &Thread<'_>, mut request: Request<Bytes>) ->
         return response;
     }
     // All machines of a run have the same one.
-    let caller =
-        access::Caller { is_signed: thread.member.controllers.settings.secret.is_set(), ..Default::default() };
+    let caller = access::Caller {
+        is_signed: thread.member.controllers.settings.secret.is_set(),
+        ..Default::default()
+    };
     request.extensions_mut().insert(caller);
     let route = access::Route::find(access::Port::Peer, request.uri().path()).expect("a path of the table");
     match controllers::calls::refusal(thread, route, caller) {
@@ -317,8 +319,9 @@ impl MembershipHost for Thread<'_> {
         let other = self.env(|env| env.machines.get(&id).copied().filter(|_| env.plan.probes_links));
         let Some(other) = other else { return Quality::Good };
         let mut probes = self.member.controllers.probes.borrow_mut();
-        let (health, due) =
-            probes.entry(id).or_insert((Health::new(self.member.controllers.settings.election_timeout, now), now));
+        let (health, due) = probes
+            .entry(id)
+            .or_insert((Health::new(self.member.controllers.settings.election_timeout, now), now));
         if now >= *due {
             let is_lost = self.env(|env| {
                 let [there, back] = [*env.network.link(own, other), *env.network.link(other, own)];

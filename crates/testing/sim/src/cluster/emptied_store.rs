@@ -47,7 +47,8 @@ pub(crate) fn run(seed: u64) -> Checked {
         world.run_at_any_member(async |thread| drop(compact(thread).await));
         world.run_for(COMPACTION_TIME)?;
         for machine in world.up() {
-            let differing = world.inspect(machine, |thread| consistency_status(thread).differing).unwrap_or_default();
+            let differing =
+                world.inspect(machine, |thread| consistency_status(thread).differing).unwrap_or_default();
             ensure!(differing.is_empty(), "machine {machine} finds that the members {differing:x?} differ");
         }
     }

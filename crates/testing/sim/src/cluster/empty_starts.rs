@@ -13,8 +13,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use clock::Clock as _;
-use controllers::joining::{Applicant, ClusterToJoin, find_cluster, check_backups};
-use controllers::start::{StepResult, Directory, Flags, Step, next_step};
+use controllers::joining::{Applicant, ClusterToJoin, check_backups, find_cluster};
+use controllers::start::{Directory, Flags, Step, StepResult, next_step};
 
 use super::applicants::{CLUSTER, Joining, SearchHost};
 use super::checks::{Checked, ensure};
@@ -63,8 +63,11 @@ impl Site {
                     host.sleep(Duration::from_micros(applicant.process % (2 * SECOND))).await;
                     let fails = self.blind == Some(machine) || outages & 1 == 1;
                     outages >>= 1;
-                    let read =
-                        if fails { Err(backup::Error::local("")) } else { Ok(self.has_backups.get().then(String::new)) };
+                    let read = if fails {
+                        Err(backup::Error::local(""))
+                    } else {
+                        Ok(self.has_backups.get().then(String::new))
+                    };
                     let read = read
                         .or_else(|error| if self.ignores == Some(machine) { Ok(None) } else { Err(error) });
                     Some(check_backups(read, CLUSTER, &others, host).await)

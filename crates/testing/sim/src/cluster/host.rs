@@ -103,7 +103,8 @@ impl Host for Thread<'_> {
     fn install(&self, machine: &mut Machine, snapshot: &Snapshot) -> Result<Installed, Failure> {
         let (member, meta) = (&self.member, &snapshot.meta);
         let path = body_path(meta.index);
-        let installed = member.controllers.snapshots.install(machine, meta.index, &member.controllers.compaction)?;
+        let installed =
+            member.controllers.snapshots.install(machine, meta.index, &member.controllers.compaction)?;
         let _ = wal::Disk::remove(&member.disk, &path);
         member.disk_reads.note_snapshot();
         self.env(|env| {

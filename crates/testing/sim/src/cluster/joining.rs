@@ -21,7 +21,7 @@ use apply::Member;
 use bytes::Bytes;
 use clock::Clock as _;
 use controllers::joining::{Applicant, ClusterToJoin, removed};
-use controllers::start::{StepResult, Step};
+use controllers::start::{Step, StepResult};
 use http::Request;
 use raft::NodeId;
 

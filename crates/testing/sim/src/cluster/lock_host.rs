@@ -11,7 +11,7 @@ use api::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
 use apply::Shared;
 use auth::{Identity, Readable};
 use clock::Clock;
-use engine::{ProposalResult, Error, RaftStatus, RequestId};
+use engine::{Error, ProposalResult, RaftStatus, RequestId};
 use raft::Proposal;
 use send_wrapper::SendWrapper;
 use service::leases::LeaseError;

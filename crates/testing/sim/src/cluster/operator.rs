@@ -293,8 +293,9 @@ impl World {
     pub(crate) fn writable_logs(&self) -> BTreeSet<usize> {
         let serves = |machine: &usize| {
             let member = self.slots[*machine].member();
-            let is_open = member
-                .is_some_and(|it| it.controllers.phases.published.is_set() && it.engine.status().leader() != 0);
+            let is_open = member.is_some_and(|it| {
+                it.controllers.phases.published.is_set() && it.engine.status().leader() != 0
+            });
             is_open && self.has_majority(*machine)
         };
         (0..SIZE).filter(serves).map(|machine| self.slots[machine].history).collect()

@@ -6,7 +6,7 @@ use std::time::Duration;
 use admission::{Budget, Mode};
 use api::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
 use apply::Shared;
-use engine::{ProposalResult, Error, RaftStatus, RequestId};
+use engine::{Error, ProposalResult, RaftStatus, RequestId};
 use futures_util::future::{LocalBoxFuture, OptionFuture};
 use raft::Proposal;
 use service::leases::{LeaseError, time_to_live_as_leader};

@@ -160,7 +160,8 @@ impl Member {
                 failure => thread.env(|env| env.check(Err(Violation(format!("a member fails: {failure}"))))),
             };
             Box::pin(async move {
-                clock::race(controllers::run(thread, fail), thread.member.controllers.backups.serve(thread)).await;
+                clock::race(controllers::run(thread, fail), thread.member.controllers.backups.serve(thread))
+                    .await;
                 Ok(())
             })
         });

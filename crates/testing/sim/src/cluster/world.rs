@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 
-use controllers::start::{StepResult, Data, Directory, Flags, Step, next_step};
+use controllers::start::{Data, Directory, Flags, Step, StepResult, next_step};
 use engine::Pause;
 
 pub use run::Report;

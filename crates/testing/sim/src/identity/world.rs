@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use apply::{Cluster, Member};
 use backup::Origin;
-use controllers::identity::{DirectoryIds, Evidence, Identity, Probed, RECENT, Stop, IdentityDecision, View, decide};
+use controllers::identity::{
+    DirectoryIds, Evidence, Identity, IdentityDecision, Probed, RECENT, Stop, View, decide,
+};
 use controllers::joining::ClusterInfo;
 use peer::{Greeting, Refusal};
 use raft::quorum::majority;
@@ -288,7 +290,8 @@ impl World {
 
     fn probe(&mut self, from: usize, peer: usize, to: u64) {
         let Machine { disk: other, identity, .. } = &self.machines[peer];
-        let (cluster_info, origin, snapshot) = (other.cluster_info(), identity.origin().clone(), other.snapshot);
+        let (cluster_info, origin, snapshot) =
+            (other.cluster_info(), identity.origin().clone(), other.snapshot);
         let has_served = other.cluster.members.values().all(Member::has_started);
         let Machine { disk, identity, has_leader, .. } = &mut self.machines[from];
         // The cluster of which the snapshots were taken has their hashes too.
@@ -309,8 +312,11 @@ impl World {
             identity.directories(),
             controllers::identity::present(stranger.identity.directories(), to),
         );
-        let evidence =
-            Evidence::UnknownPeer { theirs: &stranger.disk.cluster_info(), has_met, responding: &[stranger.disk.id] };
+        let evidence = Evidence::UnknownPeer {
+            theirs: &stranger.disk.cluster_info(),
+            has_met,
+            responding: &[stranger.disk.id],
+        };
         if decide(identity, disk.view(true, self.now), evidence) != IdentityDecision::Stop(Stop::Outdated) {
             return Err(format!("the old image on {peer} serves beside {from}"));
         }
@@ -370,7 +376,8 @@ impl World {
 
     fn judge_itself(&mut self, at: usize) -> Checked {
         let Machine { disk, identity, has_leader, .. } = &self.machines[at];
-        let IdentityDecision::Stop(reason) = decide(identity, disk.view(*has_leader, self.now), Evidence::Refusals)
+        let IdentityDecision::Stop(reason) =
+            decide(identity, disk.view(*has_leader, self.now), Evidence::Refusals)
         else {
             return Ok(());
         };

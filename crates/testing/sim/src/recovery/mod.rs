@@ -16,7 +16,7 @@ mod history;
 
 use std::cell::Cell;
 
-use apply::recovery::{RecoveryFacts, Surviving, RecoveryDecision, RecoveryKind};
+use apply::recovery::{RecoveryDecision, RecoveryFacts, RecoveryKind, Surviving};
 use backend::Backend;
 use controllers::ControllerSettings;
 use controllers::recovery::survivors::{Batch, Reach, ReadError, Survivor, Tail, compare};
@@ -233,7 +233,8 @@ pub fn run(seed: u64) -> Result<Outcome, String> {
     let History { founders, voters: logs, old_image, truth, acknowledged } = History::new(voters, random);
     let lagging =
         |random: &mut Random| truth.prefix(truth.committed - random.below(truth.committed - voters + 1));
-    let recovery_kind = if random.below(3_u64) == 0 { RecoveryKind::Promotion } else { RecoveryKind::ForcedStart };
+    let recovery_kind =
+        if random.below(3_u64) == 0 { RecoveryKind::Promotion } else { RecoveryKind::ForcedStart };
     let is_old_image = recovery_kind == RecoveryKind::ForcedStart && random.below(3_u64) == 0;
     let own = match recovery_kind {
         RecoveryKind::ForcedStart if is_old_image => old_image,
@@ -243,7 +244,8 @@ pub fn run(seed: u64) -> Result<Outcome, String> {
             .unwrap_or_else(|| logs[0].prefix(voters + 2)),
     };
 
-    let mut related = Vec::from_iter(logs.into_iter().skip(usize::from(recovery_kind == RecoveryKind::ForcedStart)));
+    let mut related =
+        Vec::from_iter(logs.into_iter().skip(usize::from(recovery_kind == RecoveryKind::ForcedStart)));
     related.extend([lagging(random), lagging(random)]);
     related.retain(|_| random.below(2_u64) == 0);
     let mut survivors = Vec::from_iter(related.iter().map(|log| Remains::new(log.clone(), random)));
@@ -311,7 +313,8 @@ pub fn run(seed: u64) -> Result<Outcome, String> {
         true => ensure(compacted == revision && revision > seen.len() as i64, "old revisions can be read")?,
         false => ensure(keys.starts_with(&seen) || !is_known, "a revision has two meanings")?,
     }
-    let was_in_every_quorum = recovery_kind == RecoveryKind::ForcedStart && voters <= 2 && !is_old_image && !is_explicit;
+    let was_in_every_quorum =
+        recovery_kind == RecoveryKind::ForcedStart && voters <= 2 && !is_old_image && !is_explicit;
     ensure(!(was_in_every_quorum && is_raised), "a voter that was in every quorum has raised its revision")?;
     Ok(match is_raised {
         true if keys != own_keys => Outcome::TookWrites,

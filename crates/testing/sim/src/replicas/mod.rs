@@ -312,8 +312,9 @@ impl World {
             world: Rc::clone(self),
             number,
             feed: Feed::default(),
-            upstream: (number > IMPOSTOR)
-                .then(|| Upstream::new(urls, LearnedPeers::default(), MAX_LAG, Position::of(&self.entry(last)))),
+            upstream: (number > IMPOSTOR).then(|| {
+                Upstream::new(urls, LearnedPeers::default(), MAX_LAG, Position::of(&self.entry(last)))
+            }),
             applied: Cell::new(last),
             leader: Cell::new(0),
             killed: Latch::default(),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use datadir::{DataDir, FileSystem};
 use http::{Request, Response};
 use peer::client::ClientError;
-use server::{StepResult, Config, ControllerSettings, Launcher, Opened, Simulation, StartError};
+use server::{Config, ControllerSettings, Launcher, Opened, Simulation, StartError, StepResult};
 use testkit::Random;
 
 use super::Failure;

@@ -44,7 +44,8 @@ impl<'a> TlsFlags<'a> {
     /// # Errors
     /// A file is missing or invalid.
     pub(crate) fn read(&self) -> Result<(Tls, bool), Failure> {
-        let has_tls_flags = [self.cert, self.key, self.cacert, self.server_name].iter().any(|text| !text.is_empty());
+        let has_tls_flags =
+            [self.cert, self.key, self.cacert, self.server_name].iter().any(|text| !text.is_empty());
         let file = |name: &str| (!name.is_empty()).then(|| PathBuf::from(name));
         let settings = tls::Settings {
             cert_file: file(self.cert),
@@ -63,7 +64,10 @@ impl<'a> TlsFlags<'a> {
             "" => client,
             name => client.expecting(name.to_owned()),
         };
-        Ok((client.speaking(&tls::COMMAND_PROTOCOLS), has_tls_flags || !self.insecure_transport || self.skip_verify))
+        Ok((
+            client.speaking(&tls::COMMAND_PROTOCOLS),
+            has_tls_flags || !self.insecure_transport || self.skip_verify,
+        ))
     }
 }
 

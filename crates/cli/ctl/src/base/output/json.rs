@@ -53,7 +53,9 @@ fn print(response: &Printable<'_>, hex: bool, out: &mut Printer) {
         Printable::MemberAdd(response) => members("etcdserverpb.MemberAddResponse", *response, hex),
         Printable::MemberRemove(_, response) => members("etcdserverpb.MemberRemoveResponse", *response, hex),
         Printable::MemberUpdate(_, response) => members("etcdserverpb.MemberUpdateResponse", *response, hex),
-        Printable::MemberPromote(_, response) => members("etcdserverpb.MemberPromoteResponse", *response, hex),
+        Printable::MemberPromote(_, response) => {
+            members("etcdserverpb.MemberPromoteResponse", *response, hex)
+        }
         Printable::MemberList(response) => members("etcdserverpb.MemberListResponse", *response, hex),
         Printable::Health(all) => list(all.iter().map(|one| {
             let error = match one.error.as_str() {
@@ -78,16 +80,22 @@ fn print(response: &Printable<'_>, hex: bool, out: &mut Printer) {
         Printable::RoleGet(_, response) => message("etcdserverpb.AuthRoleGetResponse", *response),
         Printable::RoleDelete(_, response) => message("etcdserverpb.AuthRoleDeleteResponse", *response),
         Printable::RoleList(response) => message("etcdserverpb.AuthRoleListResponse", *response),
-        Printable::RoleGrant(_, response) => message("etcdserverpb.AuthRoleGrantPermissionResponse", *response),
+        Printable::RoleGrant(_, response) => {
+            message("etcdserverpb.AuthRoleGrantPermissionResponse", *response)
+        }
         Printable::RoleRevoke(_, _, _, response) => {
             message("etcdserverpb.AuthRoleRevokePermissionResponse", *response)
         }
         Printable::UserAdd(_, response) => message("etcdserverpb.AuthUserAddResponse", *response),
         Printable::UserGet(_, response) => message("etcdserverpb.AuthUserGetResponse", *response),
         Printable::UserList(response) => message("etcdserverpb.AuthUserListResponse", *response),
-        Printable::UserPassword(response) => message("etcdserverpb.AuthUserChangePasswordResponse", *response),
+        Printable::UserPassword(response) => {
+            message("etcdserverpb.AuthUserChangePasswordResponse", *response)
+        }
         Printable::UserGrant(_, _, response) => message("etcdserverpb.AuthUserGrantRoleResponse", *response),
-        Printable::UserRevoke(_, _, response) => message("etcdserverpb.AuthUserRevokeRoleResponse", *response),
+        Printable::UserRevoke(_, _, response) => {
+            message("etcdserverpb.AuthUserRevokeRoleResponse", *response)
+        }
         Printable::UserDelete(_, response) => message("etcdserverpb.AuthUserDeleteResponse", *response),
         Printable::AuthStatus(response) => message("etcdserverpb.AuthStatusResponse", *response),
     };
@@ -154,7 +162,8 @@ fn txn(response: &TxnResponse, out: &mut Printer) {
         match &response.response {
             Some(Response::ResponseRange(response)) => range(response, out.text("\"response_range\":")),
             Some(Response::ResponsePut(response)) => {
-                Json::of("etcdserverpb.PutResponse").write(response, &mut out.text("\"response_put\":").buffer);
+                Json::of("etcdserverpb.PutResponse")
+                    .write(response, &mut out.text("\"response_put\":").buffer);
             }
             Some(Response::ResponseDeleteRange(response)) => {
                 deletion(response, out.text("\"response_delete_range\":"))

@@ -6,8 +6,8 @@ use kubernetes::Show;
 
 use crate::base::command::Call;
 use crate::base::failure::Failure;
-use crate::base::output::{Json, Printer};
 use crate::base::human;
+use crate::base::output::{Json, Printer};
 use crate::connection::cluster::Cluster;
 use crate::connection::differences::is_same;
 use crate::connection::link::DataProblem;
@@ -31,7 +31,8 @@ pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
     let (key, range_end) = scope.range();
     let revision_flag = |flag| RevisionFlag { flag, text: call.flags.text(flag) };
     let from_revision = revision_flag("from").revision(&cluster).await?;
-    let to_revision = if revision_flag("to").text.is_empty() { 0 } else { revision_flag("to").revision(&cluster).await? };
+    let to_revision =
+        if revision_flag("to").text.is_empty() { 0 } else { revision_flag("to").revision(&cluster).await? };
     let request = DiffRequest { key, range_end, from_revision, to_revision, keys_only: false };
     let (out, mut json) = (&mut Printer::new(), is_json.then(|| Json::of("cairnpb.Difference")));
     let (has_values, objects) = (call.flags.is_set("values"), objects(&call));
@@ -49,7 +50,11 @@ pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
     .await?;
     // The difference between two past revisions is the same on every undamaged member that has them, so it needs no quorum.
     let is_fixed = to_revision != 0 && call.flags.text("to").parse::<i64>().is_ok();
-    if is_fixed && cluster.link().data_problem() == Some(DataProblem::NoQuorum) { Ok(()) } else { cluster.finish() }
+    if is_fixed && cluster.link().data_problem() == Some(DataProblem::NoQuorum) {
+        Ok(())
+    } else {
+        cluster.finish()
+    }
 }
 
 /// Prints the line of a key. Returns false, and prints nothing, if only the key's revisions differ.

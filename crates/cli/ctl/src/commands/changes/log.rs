@@ -66,8 +66,9 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
     };
     if let Some(PointInTime::Revision(after)) = since
         && after > to_revision
-        && revision_flag("since")
-            .is_some_and(|revision_flag| revision_flag.text.parse::<i64>().is_ok() || call.flags.is_given("until"))
+        && revision_flag("since").is_some_and(|revision_flag| {
+            revision_flag.text.parse::<i64>().is_ok() || call.flags.is_given("until")
+        })
     {
         return Err(since_too_late(after, to_revision));
     }

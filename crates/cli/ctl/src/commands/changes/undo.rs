@@ -5,12 +5,12 @@
 //! With `--backup-url`, the versions of the selected keys are first collected from the backups (`search`, `past`). The same rules then query that collection instead of the cluster (`history`), so both sources give the same plan.
 
 mod backup;
-mod deletion_start;
+mod blockers;
 mod container;
+mod deletion_start;
 mod deletions;
 mod history;
 mod objects;
-mod blockers;
 mod past;
 mod report;
 mod reverse;
@@ -46,8 +46,8 @@ use crate::writing::consent::{self, Consent, Plan};
 use crate::writing::plan::{self, Action, Rules, Step};
 use crate::writing::revisions::Revisions;
 use crate::writing::{quota, write};
-use deletions::Deletions;
 use blockers::Blockers;
+use deletions::Deletions;
 
 /// The approximate size of a version in the database, without its key and value.
 const ROW_OVERHEAD: usize = 64;

@@ -59,7 +59,8 @@ impl Agreement {
 
     /// If the member lists differ, deletes the advice to replace a member from the members' reports.
     pub(super) fn correct_advice(&self, rows: &mut [ServerRow]) {
-        for overview in rows.iter_mut().filter_map(|row| row.overview.as_mut().ok()).filter(|_| self.lists_differ)
+        for overview in
+            rows.iter_mut().filter_map(|row| row.overview.as_mut().ok()).filter(|_| self.lists_differ)
         {
             advise_no_replacement(&mut overview.problems);
         }
@@ -75,7 +76,8 @@ async fn misplaced_learners(rows: &[ServerRow], voters: &[(String, Link)]) -> Ve
     };
     let mut learners =
         Vec::from_iter(rows.iter().filter(|row| row.listed.is_learner && row.listed.name.is_empty()));
-    learners.retain(|learner| rows.iter().flat_map(|row| &row.overview).any(|one| is_misplaced(learner, one)));
+    learners
+        .retain(|learner| rows.iter().flat_map(|row| &row.overview).any(|one| is_misplaced(learner, one)));
     if learners.is_empty() {
         return Vec::new();
     }

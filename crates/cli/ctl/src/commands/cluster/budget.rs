@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 use api::cairnpb::MemoryBudget;
 use go_compat::json_string;
 
-use crate::base::output;
 use crate::base::human;
+use crate::base::output;
 use crate::base::table::Table;
 
 /// The most clients that are listed.

@@ -15,8 +15,8 @@ use super::agreement::Agreement;
 use crate::base::client::Client;
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
-use crate::base::output::{self, Format, text};
 use crate::base::human;
+use crate::base::output::{self, Format, text};
 use crate::connection::cluster::Cluster;
 use crate::connection::comparison::keys::{self, Keys};
 use crate::connection::link::{Link, learner_refusal, reason};
@@ -99,7 +99,8 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     let granted = write_checks.send(&first.link.client, LeaseGrantRequest { ttl: LONG_LEASE, id: 0 }).await;
     match &granted {
         Ok(lease) => {
-            let (reads, leases) = join(write_checks.reads(&voters, lease.id), write_checks.lease(first)).await;
+            let (reads, leases) =
+                join(write_checks.reads(&voters, lease.id), write_checks.lease(first)).await;
             findings.extend([reads, leases]);
         }
         Err(why) => findings.push(CheckResult {
@@ -195,7 +196,8 @@ fn prefix() -> Result<String, Failure> {
 /// Combines the findings of the scan into one check, if there are any. A named endpoint without a server is only mentioned, because it does no harm.
 fn scan_findings(scan: &Scan) -> Option<CheckResult> {
     let all = &scan.topology.findings;
-    let (spare, wrong): (Vec<_>, Vec<_>) = all.iter().partition(|one| one.kind == topology::Kind::Unresponsive);
+    let (spare, wrong): (Vec<_>, Vec<_>) =
+        all.iter().partition(|one| one.kind == topology::Kind::Unresponsive);
     let wrong: Vec<String> = wrong.iter().map(ToString::to_string).collect();
     (!spare.is_empty() || !wrong.is_empty()).then(|| CheckResult {
         check: "survey",
@@ -357,7 +359,8 @@ impl WriteChecks<'_> {
 /// Compares the keys of all voters.
 async fn data(members: &[&Member], lacks_members: bool) -> CheckResult {
     let passed = |seen| CheckResult { check: "data", seen, wrong: Vec::new(), advice: "" };
-    let failed = |wrong, advice| CheckResult { check: "data", seen: String::new(), wrong: vec![wrong], advice };
+    let failed =
+        |wrong, advice| CheckResult { check: "data", seen: String::new(), wrong: vec![wrong], advice };
     if members.len() < 2 {
         return match lacks_members {
             true => failed(

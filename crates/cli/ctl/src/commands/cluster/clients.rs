@@ -10,11 +10,11 @@ use go_compat::flags::Kind;
 use crate::base::command::{Call, Command, Run, group};
 use crate::base::failure::Failure;
 use crate::base::flags::{flag, switch};
-use crate::base::output::{self, Format, line};
 use crate::base::human;
+use crate::base::output::{self, Format, line};
 use crate::base::table::Table;
-use crate::connection::cluster::Cluster;
 use crate::connection::broadcast::{self, Responses};
+use crate::connection::cluster::Cluster;
 use crate::reading::point_in_time;
 
 const HELP: &str = r#"Lists the connections to all members and replicas. With a key or a prefix, it

@@ -77,7 +77,8 @@ pub(super) fn most_revoked(rows: &[ServerRow]) -> u64 {
 /// Describes whether the leader encrypts its backups. Returns `None` if the leader writes no backups.
 pub(super) fn encryption(rows: &[ServerRow]) -> Option<String> {
     let encrypts = |one: &OverviewResponse| one.backup.as_ref()?.is_encrypted;
-    let lacking = rows.iter().filter(|row| row.overview.as_ref().is_ok_and(|own| encrypts(own) == Some(false)));
+    let lacking =
+        rows.iter().filter(|row| row.overview.as_ref().is_ok_and(|own| encrypts(own) == Some(false)));
     let lacking = Vec::from_iter(lacking.map(|row| row.name.as_str())).join(" and ");
     let leader = leader(rows)?.1;
     Some(match encrypts(leader)? {

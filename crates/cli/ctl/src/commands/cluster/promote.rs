@@ -16,7 +16,7 @@ use crate::base::failure::{BAD_CONNECTION, ERROR, Failure};
 use crate::base::{human, output};
 use crate::connection::cluster::wanted_cluster;
 use crate::connection::link::failure;
-use crate::connection::scan::{Scan, ClusterScanner};
+use crate::connection::scan::{ClusterScanner, Scan};
 
 /// The time limit for a step, and for the restart that follows it, unless `--command-timeout` is given.
 const MAX_WAIT: Duration = Duration::from_secs(120);

@@ -5,11 +5,11 @@ use api::cairnpb::{Setting, SettingsRequest, SettingsResponse};
 use crate::base::command::{Call, Command, Run, group};
 use crate::base::failure::Failure;
 use crate::base::flags::switch;
-use crate::base::output::{self, Format, text};
 use crate::base::human;
+use crate::base::output::{self, Format, text};
 use crate::base::table::Table;
-use crate::connection::cluster::Cluster;
 use crate::connection::broadcast::{self, Responses};
+use crate::connection::cluster::Cluster;
 
 const HELP: &str = r#"Shows the flags that are in force on each member and replica, wherever they were
 set. Without names, it lists those that differ or do not have their default.
@@ -60,7 +60,9 @@ fn head(all: &SettingsResponse) -> String {
     let processes = all.processes.join(", ");
     match differing.is_empty() {
         true => format!("Compared {processes}: no differences.\n\n"),
-        false => format!("Compared {processes}: differences in {}.\n\n", human::one_line(&differing.join(", "))),
+        false => {
+            format!("Compared {processes}: differences in {}.\n\n", human::one_line(&differing.join(", ")))
+        }
     }
 }
 

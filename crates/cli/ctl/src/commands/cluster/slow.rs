@@ -8,11 +8,11 @@ use super::clients::shown_range;
 use crate::base::command::{Call, Command, Run, group};
 use crate::base::failure::Failure;
 use crate::base::flags::flag;
-use crate::base::output::{self, Format, text};
 use crate::base::human;
+use crate::base::output::{self, Format, text};
 use crate::base::table::Table;
-use crate::connection::cluster::Cluster;
 use crate::connection::broadcast::{self, Responses};
+use crate::connection::cluster::Cluster;
 use crate::reading::point_in_time::{self, PointInTime, RevisionFlag};
 
 const HELP: &str = r#"Explains why requests are slow or fail. The first line names the main cause,
@@ -97,7 +97,8 @@ async fn contended_locks(cluster: &Cluster) -> Vec<String> {
     let line = |lock: &Lock| {
         let waiters = human::count(lock.waiters.len() - 1, "client waits", "clients wait");
         let since = Some(lock.acquired_time).filter(|time| *time > 0);
-        let held = since.map(|time| format!(", which is held for {} s", (point_in_time::now() - time).max(0)));
+        let held =
+            since.map(|time| format!(", which is held for {} s", (point_in_time::now() - time).max(0)));
         let name = human::key(&lock.name);
         format!(
             "Also: {waiters} for the lock {name}{}. `cairn locks` names the holder.",

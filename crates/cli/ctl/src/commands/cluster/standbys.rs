@@ -8,7 +8,7 @@ use api::problems::Kind;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use super::problems::{overviews, lacks_revocations, most_revoked};
+use super::problems::{lacks_revocations, most_revoked, overviews};
 use super::replicas::Tree;
 use crate::base::client::Settings;
 use crate::base::human;
@@ -24,8 +24,9 @@ pub(super) async fn examine(settings: &Settings, rows: &mut [ServerRow]) -> Opti
     // Standbys are tried only if a member was reached at its advertised address. Through a tunnel, no advertised address is reachable.
     let is_inside = rows.iter().any(is_at_advertised_address);
     let tree = Tree::new(overviews(rows));
-    let tried =
-        Vec::from_iter(tree.reports().filter(|one| is_inside && one.is_standby && one.is_current).take(MAX_STANDBYS));
+    let tried = Vec::from_iter(
+        tree.reports().filter(|one| is_inside && one.is_standby && one.is_current).take(MAX_STANDBYS),
+    );
     let urls = BTreeSet::from_iter(tried.iter().flat_map(|one| &one.client_urls));
     // A handshake is enough, so no password or token is sent.
     let settings = &Settings { dial_timeout: 2 * LIMIT, ..settings.clone() };

@@ -10,18 +10,18 @@ use timespec::Time;
 
 use super::agreement::Agreement;
 use super::budget::Budgets;
-use super::problems::{overviews, encryption, leader};
+use super::problems::{encryption, leader, overviews};
 use super::replicas::{self, Tree};
 use super::{standbys, tenant};
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
-use crate::base::output::{self, Format, text};
 use crate::base::human;
+use crate::base::output::{self, Format, text};
 use crate::base::table::Table;
 use crate::base::terminal;
 use crate::connection::cluster::Cluster;
 use crate::connection::link::failure;
-use crate::connection::scan::topology::{Topology, Finding, ServerRow};
+use crate::connection::scan::topology::{Finding, ServerRow, Topology};
 use crate::reading::point_in_time;
 
 pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
@@ -148,14 +148,17 @@ fn head(servers: &[ServerRow]) -> String {
         count => human::count(count, "member", "members"),
     };
     let unresponsive = servers.iter().filter(|server| server.overview.is_err()).count();
-    let unresponsive = if unresponsive > 0 { format!(" ({unresponsive} silent: no response)") } else { String::new() };
+    let unresponsive =
+        if unresponsive > 0 { format!(" ({unresponsive} silent: no response)") } else { String::new() };
     let leader = match leader(servers) {
         Some((name, _)) => format!("{name} leads in term {}", header.raft_term),
         None if newest.leader == 0 => "there is no leader".to_owned(),
         None => format!("{:x} leads in term {}", newest.leader, header.raft_term),
     };
-    let start =
-        format!("Cluster {:x}: {all}{unresponsive}, {leader}\nRevision {}", header.cluster_id, header.revision);
+    let start = format!(
+        "Cluster {:x}: {all}{unresponsive}, {leader}\nRevision {}",
+        header.cluster_id, header.revision
+    );
     if is_etcd(newest) {
         return start + "\n\n";
     }
@@ -194,7 +197,9 @@ fn shorten_names(servers: &mut [ServerRow], width: usize) {
     const BESIDE: usize = 65;
     let max_width = width.max(80) - BESIDE;
     let short = |ServerRow { name, .. }: &ServerRow| match name.split_once('.') {
-        Some((host, _)) if terminal::columns(name) > max_width => human::shortened(host, max_width).into_owned(),
+        Some((host, _)) if terminal::columns(name) > max_width => {
+            human::shortened(host, max_width).into_owned()
+        }
         _ => human::shortened(name, max_width).into_owned(),
     };
     if servers.iter().map(short).collect::<BTreeSet<_>>().len() == servers.len() {
@@ -428,9 +433,13 @@ fn json(rows: &[ServerRow], findings: &[Finding]) -> String {
         {
             Some(Ok(overview)) => overview.advice.push(text),
             Some(Err(why)) => *why += &format!("; {text}"),
-            None => {
-                servers.push(ServerRow { listed: Default::default(), name, endpoint, absence: None, overview: Err(text) })
-            }
+            None => servers.push(ServerRow {
+                listed: Default::default(),
+                name,
+                endpoint,
+                absence: None,
+                overview: Err(text),
+            }),
         }
     }
     let members = servers.iter().map(|server| {
@@ -520,7 +529,8 @@ mod tests {
             absence: None,
             listed: api::etcdserverpb::Member { id, ..Default::default() },
         };
-        let mut twins = [1, 2].map(|id| ServerRow { name: format!("etcd.zone-{id}.example.com"), ..member(id) });
+        let mut twins =
+            [1, 2].map(|id| ServerRow { name: format!("etcd.zone-{id}.example.com"), ..member(id) });
         shorten_names(&mut twins, 80);
         assert_eq!(twins[1].name, "etcd.zone-2.example.com");
         let mut servers = [1, 2, 3, 4, 5].map(member);

@@ -16,8 +16,8 @@ use crate::base::client::Error;
 use crate::base::command::{Call, Command, Run};
 use crate::base::failure::{ERROR, Failure};
 use crate::base::flags::text;
-use crate::base::output;
 use crate::base::human;
+use crate::base::output;
 use crate::base::table::Table;
 use crate::connection::cluster::Cluster;
 use crate::connection::link::{failure, is_unknown_rpc};
@@ -202,7 +202,8 @@ fn show_saved(response: &ChangeTenantResponse, is_json: bool) -> Result<(), Fail
     output::line(&if is_json {
         output::message("cairnpb.ChangeTenantResponse", response)
     } else {
-        let user = if user.is_empty() { "no user".to_owned() } else { format!("user {}", human::one_line(user)) };
+        let user =
+            if user.is_empty() { "no user".to_owned() } else { format!("user {}", human::one_line(user)) };
         let rate = shown_rate(tenant).map(|rate| format!(", write rate {rate}")).unwrap_or_default();
         format!("Tenant {name}: prefix {shown}, {size} of {quota} ({}%), {user}{rate}", tenant.percent())
     })

@@ -100,7 +100,8 @@ impl Candidate {
             deletion(client, &last.key, response.header.map_or(0, |header| header.revision)).await?;
         }
         // The lease may have expired meanwhile, which deletes the key.
-        let own = client.call(RangeRequest { key: self.key.clone(), ..RangeRequest::default() }, None).await?;
+        let own =
+            client.call(RangeRequest { key: self.key.clone(), ..RangeRequest::default() }, None).await?;
         match own.kvs.first() {
             Some(kv) if kv.create_revision == self.revision => Ok(own),
             _ => Err(Failure::new(ERROR, "mutex: session is expired")),
@@ -149,7 +150,8 @@ impl Candidate {
 
     /// The current revision, if the key still exists.
     async fn held_at(&self, client: &Client) -> Result<Option<i64>, Error> {
-        let own = client.call(RangeRequest { key: self.key.clone(), ..RangeRequest::default() }, None).await?;
+        let own =
+            client.call(RangeRequest { key: self.key.clone(), ..RangeRequest::default() }, None).await?;
         let is_held = own.kvs.first().is_some_and(|kv| kv.create_revision == self.revision);
         Ok(is_held.then(|| own.header.map_or(0, |header| header.revision)))
     }

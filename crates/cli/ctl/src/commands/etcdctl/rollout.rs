@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use go_compat::flags::{Flag, Kind};
 use tokio::time::{Instant, sleep};
 
-use self::plan::{WaitReason, RefusalReason, Pod, Step, View};
+use self::plan::{Pod, RefusalReason, Step, View, WaitReason};
 use crate::base::client::{Client, Settings, web};
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
@@ -86,7 +86,9 @@ pub(super) async fn prepare(mut call: Call) -> Result<(), Failure> {
             Step::Proceed => return Ok(()),
             Step::Wait(WaitReason::NoPodReady) if lasted >= CONFIRMATION => return Ok(()),
             // The wait for a new pod is limited, because the clock of its node may be ahead, which makes it look new for too long.
-            Step::Wait(WaitReason::JustStarted(_)) if lasted >= set.ready_after + CONFIRMATION => return Ok(()),
+            Step::Wait(WaitReason::JustStarted(_)) if lasted >= set.ready_after + CONFIRMATION => {
+                return Ok(());
+            }
             Step::Remove(at) => {
                 let member = members.iter().flatten().find(|(ordinal, _)| *ordinal == at);
                 if let (Ok((client, _)), Some(&(_, id))) = (&listed, member) {
@@ -168,7 +170,9 @@ impl StatefulSet {
             Step::Proceed => format!("The StatefulSet {name} can be changed."),
             Step::Remove(at) => format!("Removing the member {name}-{at}."),
             Step::Wait(WaitReason::JustStarted(at)) => format!("{name}-{at} has only just started."),
-            Step::Wait(WaitReason::NoPodReady) => "No pod is ready, so there is no quorum to lose.".to_owned(),
+            Step::Wait(WaitReason::NoPodReady) => {
+                "No pod is ready, so there is no quorum to lose.".to_owned()
+            }
             Step::Refuse(RefusalReason::Restart(at)) => {
                 format!("A restart of {name}-{at} would take the quorum. Not ready: {not_ready}.")
             }

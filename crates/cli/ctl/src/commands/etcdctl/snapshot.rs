@@ -14,7 +14,7 @@ use go_compat::flags::Flag;
 use go_compat::{show_duration, system_words};
 
 use crate::base::cleanup::Unfinished;
-use crate::base::client::{Responses, Client, Error};
+use crate::base::client::{Client, Error, Responses};
 use crate::base::command::{Call, is_etcdctl_alias};
 use crate::base::failure::{Failure, INTERRUPTED, is_terminal};
 use crate::base::flags::switch;

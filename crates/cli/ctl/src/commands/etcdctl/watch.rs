@@ -57,7 +57,11 @@ pub(crate) async fn watch(mut call: Call) -> Result<(), Failure> {
 }
 
 /// Splits the arguments into the keys and the command after `--`. The parser has removed the `--` from `args`, so its position is found in the raw `line`.
-fn arguments(args: &[String], line: &[String], env_range: &EnvRange) -> Result<(Vec<String>, Vec<String>), String> {
+fn arguments(
+    args: &[String],
+    line: &[String],
+    env_range: &EnvRange,
+) -> Result<(Vec<String>, Vec<String>), String> {
     let run = match line.iter().position(|word| word == "--") {
         Some(at) => line[at + 1..].to_vec(),
         None => Vec::new(),

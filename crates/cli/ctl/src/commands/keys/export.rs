@@ -7,11 +7,11 @@ use api::mvccpb::KeyValue;
 use super::meter::Meter;
 use crate::base::command::Call;
 use crate::base::failure::Failure;
-use crate::base::output::Printer;
 use crate::base::human;
+use crate::base::output::Printer;
 use crate::connection::cluster::Cluster;
-use crate::reading::point_in_time::RevisionFlag;
 use crate::reading::pages::Pages;
+use crate::reading::point_in_time::RevisionFlag;
 
 pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
     let [prefix] = &call.args[..] else {
@@ -25,7 +25,8 @@ pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
     cluster.require_current()?;
     let mut pages = Pages::new(&cluster, &prefix);
     if call.flags.is_given("at") {
-        pages.request.revision = RevisionFlag { flag: "at", text: call.flags.text("at") }.revision(&cluster).await?;
+        pages.request.revision =
+            RevisionFlag { flag: "at", text: call.flags.text("at") }.revision(&cluster).await?;
     }
     let mut meter = Meter::new("Exporting");
     let mut total = None;

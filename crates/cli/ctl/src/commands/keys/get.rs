@@ -4,8 +4,8 @@ use tokio::time::Instant;
 
 use crate::base::command::Call;
 use crate::base::failure::{BAD_CONNECTION, ERROR, Failure};
-use crate::base::output::Format;
 use crate::base::human;
+use crate::base::output::Format;
 use crate::commands::etcdctl::kv;
 use crate::connection::cluster::Cluster;
 use crate::connection::connected::Connected;

@@ -12,8 +12,8 @@ use go_compat::text;
 
 use crate::base::command::Call;
 use crate::base::failure::Failure;
-use crate::base::output::Printer;
 use crate::base::human;
+use crate::base::output::Printer;
 use crate::base::table::Table;
 use crate::connection::cluster::Cluster;
 use crate::connection::link::failure;

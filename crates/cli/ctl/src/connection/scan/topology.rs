@@ -236,7 +236,12 @@ pub(super) fn anchor(visits: &[Visit]) -> Option<&str> {
 
 impl Topology {
     /// Draws the conclusions of a scan. `anchor` is the process at `address`, and `reports` are the reports that it has fetched from its peers.
-    pub(super) fn of(address: &str, anchor: &Process, visits: &[Visit], reports: &[MemberReport]) -> Topology {
+    pub(super) fn of(
+        address: &str,
+        anchor: &Process,
+        visits: &[Visit],
+        reports: &[MemberReport],
+    ) -> Topology {
         let mut visits: Vec<&Visit> = visits.iter().collect();
         // A process with several addresses is listed under the first one in this order: the anchor's address, named addresses, others.
         visits.sort_by_key(|&visit| (visit.address != address, !visit.is_named, &visit.address));
@@ -351,7 +356,8 @@ impl Topology {
     /// Finds the members that run, but have another secret or cannot be reached by the anchor.
     fn add_peer_findings(&mut self, anchor: &Process, reports: &[MemberReport]) {
         let witnesses = |row: &ServerRow| -> Vec<&ServerRow> {
-            let objects = |other: &&ServerRow| row.seen_by(&other.overview).is_some_and(|peer| peer.lacks_secret);
+            let objects =
+                |other: &&ServerRow| row.seen_by(&other.overview).is_some_and(|peer| peer.lacks_secret);
             self.members.iter().filter(objects).collect()
         };
         for row in &self.members {
@@ -359,8 +365,10 @@ impl Topology {
             // A member with a wrong secret reports that all others lack its secret. So a member is blamed only if no fewer members report it than report one of its accusers.
             if against.iter().any(|other| witnesses(other).len() <= against.len()) {
                 let names: Vec<&str> = against.iter().map(|other| other.name.as_str()).collect();
-                let is_admitted =
-                    against.iter().filter_map(|other| row.seen_by(&other.overview)).any(|peer| peer.is_connected);
+                let is_admitted = against
+                    .iter()
+                    .filter_map(|other| row.seen_by(&other.overview))
+                    .any(|peer| peer.is_connected);
                 let text = format!(
                     "This member lacks the cluster secret of {}, so {}. Give all members the same cluster \
                      secret.",

@@ -104,7 +104,11 @@ fn check(mut model: Model, examples: &[Example]) {
         change(&mut case);
         let lines = |plan: Plan| {
             String::from_iter(
-                plan.steps.into_iter().map(|step| step.text).chain(plan.left_out.into_values()).chain(plan.notes),
+                plan.steps
+                    .into_iter()
+                    .map(|step| step.text)
+                    .chain(plan.left_out.into_values())
+                    .chain(plan.notes),
             )
         };
         let text = first_plan(&case.goal, &case.facts).map_or_else(|why| why, |(_, plan)| lines(plan));

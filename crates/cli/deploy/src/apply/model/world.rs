@@ -373,7 +373,10 @@ impl World for Model {
                     let seen = facts.machine(host).unwrap();
                     let is_initial_member = action == Action::Create && model.voters.is_empty();
                     assert!(
-                        !action.starts() || seen.data != Data::None || facts.quorum().is_some() || is_initial_member,
+                        !action.starts()
+                            || seen.data != Data::None
+                            || facts.quorum().is_some()
+                            || is_initial_member,
                         "{host} starts empty"
                     );
                     model.change(action, host, seen, finishes);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{World, why_not_approved, verify};
+use super::{World, verify, why_not_approved};
 use crate::apply::facts::{Facts, Goal, listed};
 use crate::apply::plan::{Action, Plan, Step, client_list, plan};
 
@@ -19,7 +19,8 @@ pub(super) fn withdraw(
 ) -> Result<(), String> {
     let mut failures = Failures::default();
     failures.perform_step(world, step, before, timeout);
-    if failures.hosts.is_empty() && failures.verification_error.is_none() && step.action != Action::ClientList {
+    if failures.hosts.is_empty() && failures.verification_error.is_none() && step.action != Action::ClientList
+    {
         return Ok(());
     }
     Err(failures.finish_withdrawals(world, goal, approved, taken.to_vec(), timeout))
@@ -66,10 +67,12 @@ impl Failures {
                 Ok(plan) => (plan.steps.into_iter().next(), plan.left_out),
                 Err(why) => (None, [(String::new(), why)].into()),
             };
-            let mut steps =
-                next.into_iter().filter(|_| self.verification_error.is_none()).chain(client_list(goal, &facts));
-            let Some(step) =
-                steps.find(|step| step.action.withdraws() && why_not_approved(step, &taken, approved).is_none())
+            let mut steps = next
+                .into_iter()
+                .filter(|_| self.verification_error.is_none())
+                .chain(client_list(goal, &facts));
+            let Some(step) = steps
+                .find(|step| step.action.withdraws() && why_not_approved(step, &taken, approved).is_none())
             else {
                 let others = left_out.into_iter().filter(|(host, _)| !self.hosts.contains_key(host));
                 break others.map(|(_, why)| why).chain(exposed).collect();
@@ -79,7 +82,8 @@ impl Failures {
             taken.push(step);
         };
         let ending = ending.join("\n");
-        let failures = self.hosts.iter().map(|(host, why)| format!("{host}: {why}")).chain(self.verification_error);
+        let failures =
+            self.hosts.iter().map(|(host, why)| format!("{host}: {why}")).chain(self.verification_error);
         let lines = failures.filter(|line| !ending.contains(line)).chain([ending.clone()]);
         Vec::from_iter(lines).join("\n").trim_end().to_owned()
     }

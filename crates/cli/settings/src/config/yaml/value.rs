@@ -22,7 +22,8 @@ pub(super) fn read(flag: &Flag, node: &Node) -> Result<Option<Value>, String> {
         Kind::Choices(_) => word(node).and_then(|word| flag.kind.parse(word).ok()),
         Kind::Bool => Some(Value::Bool(switch(node).ok_or_else(|| wrong(flag, node))?)),
         Kind::Unsigned | Kind::Unsigned32 | Kind::Signed | Kind::Millis | Kind::Seconds => {
-            let number = word(node).and_then(|word| number_for(flag, word)).ok_or_else(|| wrong(flag, node))?;
+            let number =
+                word(node).and_then(|word| number_for(flag, word)).ok_or_else(|| wrong(flag, node))?;
             Some(Value::Number(number))
         }
         Kind::Duration => {
@@ -77,8 +78,8 @@ pub fn spelled(flag: &Flag, text: &str) -> Result<String, ValueError> {
             (number_for(flag, word).map(|number| number.to_string()), expected)
         }
         _ => return Err(ValueError::Refused(why)),
-            };
-            spelled.ok_or_else(|| ValueError::NoForm(expected, text.to_owned()))
+    };
+    spelled.ok_or_else(|| ValueError::NoForm(expected, text.to_owned()))
 }
 
 /// True for a duration in nanoseconds that is so short that another unit was probably intended.

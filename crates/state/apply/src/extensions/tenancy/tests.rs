@@ -88,7 +88,9 @@ fn tenant_requests_are_validated_at_their_boundaries() {
     let tenants = Tenants::new(vec![tenant("shop", b"/shop/", "ann")]);
     let check = |name: &str, prefix: Option<&'static str>, quota: Option<i64>, user: Option<&str>| {
         let (name, prefix, user) = (name.to_owned(), prefix.map(Bytes::from), user.map(str::to_owned));
-        tenants.check(&ChangeTenantRequest { name, prefix, quota, user, ..ChangeTenantRequest::default() }).map_err(|error| error.to_string())
+        tenants
+            .check(&ChangeTenantRequest { name, prefix, quota, user, ..ChangeTenantRequest::default() })
+            .map_err(|error| error.to_string())
     };
     let (prefix, quota) = (Some("/b/"), Some(10_000));
     let refused = [

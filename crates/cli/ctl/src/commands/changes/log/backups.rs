@@ -43,13 +43,14 @@ async fn list(mut call: Call, scope: Scope, location: Location) -> Result<(), Fa
     // The flags are read before the environment is merged into them, so that printed commands repeat only what was typed.
     let connection = shell::connection_flags(&call.flags);
     settings::environment(&mut call.flags, false)?;
-    let parse =
-        |flag| RevisionFlag::of(&call, flag).map(|revision_flag| Ok::<_, Failure>((revision_flag, revision_flag.parse_at(point_in_time::now())?)));
-    let (since, until) = (parse("since").transpose()?, parse("until").transpose()?);
-    let wanted = Wanted {
-        timeline: location.timeline,
-        until: until.map_or(Until::Newest, |(_, point)| point.into()),
+    let parse = |flag| {
+        RevisionFlag::of(&call, flag).map(|revision_flag| {
+            Ok::<_, Failure>((revision_flag, revision_flag.parse_at(point_in_time::now())?))
+        })
     };
+    let (since, until) = (parse("since").transpose()?, parse("until").transpose()?);
+    let wanted =
+        Wanted { timeline: location.timeline, until: until.map_or(Until::Newest, |(_, point)| point.into()) };
     let choice =
         backup::Store { cluster: location.cluster.or(named), ..location.open()? }.choose(wanted).await?;
     let history = History::open(&choice.archive, wanted).await?;
@@ -103,7 +104,10 @@ fn check_since(history: &History, since: Option<(RevisionFlag<'_>, PointInTime)>
 }
 
 /// The revision that `--since` or `--until` names. A time whose revision is not known widens the listing to the next known one.
-async fn revision(history: &History, (revision_flag, point): (RevisionFlag<'_>, PointInTime)) -> Result<i64, Failure> {
+async fn revision(
+    history: &History,
+    (revision_flag, point): (RevisionFlag<'_>, PointInTime),
+) -> Result<i64, Failure> {
     let time = match point {
         PointInTime::Revision(revision) => return Ok(revision),
         PointInTime::Time(_) if revision_flag.is_now() => return Ok(history.timeline.last().revision),

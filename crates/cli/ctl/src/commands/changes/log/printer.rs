@@ -9,8 +9,8 @@ use timespec::Time;
 
 use crate::base::command::Call;
 use crate::base::failure::Failure;
-use crate::base::output::{self, Output, line};
 use crate::base::human;
+use crate::base::output::{self, Output, line};
 use crate::reading::roots::{self, Versions};
 use crate::reading::scope::Scope;
 

@@ -1,6 +1,6 @@
 //! `undo --backup-url`: reads the wanted state from scheduled backups, and compares it with the running cluster.
 
-use ::backup::{Choice, Caveat, Error, RestorePoint, Store, Until, Wanted};
+use ::backup::{Caveat, Choice, Error, RestorePoint, Store, Until, Wanted};
 use api::KeyRange;
 use api::cairnpb::Difference;
 use api::etcdserverpb::RangeRequest;
@@ -8,11 +8,11 @@ use api::mvccpb::KeyValue;
 use api::undo::PlanSum;
 use kubernetes::Container;
 
-use super::deletion_start::{self, Deletion};
 use super::container::{before_deletion, last_deletion, title};
+use super::deletion_start::{self, Deletion};
 use super::history::History;
 use super::is_compacted;
-use super::past::{PastVersions, CollectedKeys};
+use super::past::{CollectedKeys, PastVersions};
 use super::search::{self, Goal};
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};

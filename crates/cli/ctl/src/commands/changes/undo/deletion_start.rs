@@ -132,7 +132,8 @@ async fn possible_marks(
         None => swept.is_some(),
     };
     let is_update = |one: &&Version| one.version > 1 && one.revision < swept.unwrap_or(until);
-    let updates = if is_by_kubernetes { Vec::from_iter(incarnation.iter().filter(is_update)) } else { Vec::new() };
+    let updates =
+        if is_by_kubernetes { Vec::from_iter(incarnation.iter().filter(is_update)) } else { Vec::new() };
     // The updates are checked from the newest to the oldest, until one of the rules in the module's header excludes the rest.
     let mut marks: Vec<Version> = Vec::new();
     let mut last_creation = 0;

@@ -70,7 +70,13 @@ impl History<'_> {
             History::Cluster(cluster) => {
                 let request =
                     LogRequest { from_revision: revision, to_revision: revision, ..LogRequest::default() };
-                Ok(cluster.send(request).await.map_err(failure)?.entries.iter().any(|entry| entry.deleted > 1))
+                Ok(cluster
+                    .send(request)
+                    .await
+                    .map_err(failure)?
+                    .entries
+                    .iter()
+                    .any(|entry| entry.deleted > 1))
             }
             History::Backups(past) => Ok(past.bulk.contains(&revision)),
         }

@@ -68,7 +68,9 @@ pub(super) async fn skip_terminating_versions(
     let lookups = steps.iter_mut().filter(revives_terminating).map(|step| async move {
         let Some(wanted) = step.wanted.as_mut() else { return Ok(()) };
         let mut unmarked = None;
-        if let Deletion::Began(mark) = deletion_start::of_object(history, &step.key, wanted.mod_revision).await? {
+        if let Deletion::Began(mark) =
+            deletion_start::of_object(history, &step.key, wanted.mod_revision).await?
+        {
             unmarked = history.newest(&step.key, mark).await?;
         }
         match unmarked {

@@ -109,7 +109,8 @@ impl Observer for PastVersions {
     ) -> Result<(), Error> {
         let collected = Vec::from_iter(events.iter().filter(|event| self.collected.has(&event.key)));
         let container = self.collected.container.as_ref();
-        let is_of_container = collected.iter().any(|event| container.is_some_and(|one| one.key() == event.key));
+        let is_of_container =
+            collected.iter().any(|event| container.is_some_and(|one| one.key() == event.key));
         if is_of_container || self.collected.anchors.contains(&self.last) {
             self.anchor = self.last;
         }
@@ -141,7 +142,14 @@ impl Observer for PastVersions {
 impl PastVersions {
     /// Creates an empty collection, for a replay that begins with the full backup `first`.
     pub(super) fn new(collected: CollectedKeys, first: Moment) -> PastVersions {
-        PastVersions { collected, keys: BTreeMap::new(), bulk: BTreeSet::new(), first, last: first.revision, anchor: 0 }
+        PastVersions {
+            collected,
+            keys: BTreeMap::new(),
+            bulk: BTreeSet::new(),
+            first,
+            last: first.revision,
+            anchor: 0,
+        }
     }
 
     /// The version of a key at a revision. The revision must be an anchor or the last revision, unless the key is whole.

@@ -3,8 +3,8 @@
 use go_compat::json_string;
 
 use super::blockers::Blockers;
-use crate::base::output::Printer;
 use crate::base::human;
+use crate::base::output::Printer;
 use crate::writing::plan::{Action, Step};
 
 fn verb(action: Action) -> &'static str {

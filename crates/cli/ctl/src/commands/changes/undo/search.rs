@@ -3,13 +3,13 @@
 use backup::{Error, Route};
 use kubernetes::{Container, is_encrypted};
 
-use super::deletion_start::{self, Deletion, SOON, is_terminating};
 use super::container::title;
+use super::deletion_start::{self, Deletion, SOON, is_terminating};
 use super::history::History;
-use super::past::{PastVersions, CollectedKeys};
+use super::past::{CollectedKeys, PastVersions};
 use crate::base::failure::{ERROR, Failure};
-use crate::base::progress::Line;
 use crate::base::human;
+use crate::base::progress::Line;
 use crate::reading::backups::check_encrypted;
 
 /// The advice if the last deletion is not found. A search stops at a gap in the backups, because the gap may hide a later deletion than those before it.
@@ -116,7 +116,11 @@ pub(super) async fn search(
     }
 }
 
-async fn replay(backups: &backup::History, route: &Route, collected: &CollectedKeys) -> Result<PastVersions, Error> {
+async fn replay(
+    backups: &backup::History,
+    route: &Route,
+    collected: &CollectedKeys,
+) -> Result<PastVersions, Error> {
     let (mut past, mut line) = (PastVersions::new(collected.clone(), route.full.moment()), Line::new());
     let progress = &mut |what: &str, done, total| line.draw(what, done, total);
     backups.replay_in_memory(route, &|key| collected.has(key), &mut past, progress).await?;

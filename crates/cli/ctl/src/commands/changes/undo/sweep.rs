@@ -96,7 +96,8 @@ impl Undo<'_> {
             return Ok(());
         }
         let rest = self.line_for(Extent::DeletionsAfter(self.to), self.source.clone(), false);
-        let names = human::one_line(&Vec::from_iter(self.stopped.iter().map(|one| one.name.as_str())).join(", "));
+        let names =
+            human::one_line(&Vec::from_iter(self.stopped.iter().map(|one| one.name.as_str())).join(", "));
         eprintln!(
             "Kubernetes may still be deleting objects in {names}. Waiting until it has deleted none for {} \
              s, to put those back too.\n\

@@ -3,8 +3,8 @@
 use kubernetes::Container;
 
 use super::backup::{Backup, Found};
-use super::deletion_start::{self, Deletion};
 use super::container::{before_deletion, last_deletion, title};
+use super::deletion_start::{self, Deletion};
 use super::history::History;
 use crate::base::command::Call;
 use crate::base::failure::Failure;
@@ -45,7 +45,9 @@ impl Target {
                 location = None;
             }
             let found = match &location {
-                Some(location) => Backup::read(call, cluster, scope, location.clone(), revision_flag, seen).await?,
+                Some(location) => {
+                    Backup::read(call, cluster, scope, location.clone(), revision_flag, seen).await?
+                }
                 None => in_history(call, cluster, scope, revision_flag, seen).await?,
             };
             match found {
@@ -94,7 +96,10 @@ async fn in_history(
     };
     if to.is_none()
         && history.newest(&container.key(), 0).await?.is_some_and(|one| !one.deleted)
-        && matches!(deletion_start::of_container(history, &container, cluster.revision).await?, Deletion::None)
+        && matches!(
+            deletion_start::of_container(history, &container, cluster.revision).await?,
+            Deletion::None
+        )
     {
         return Ok(Found::CreatedAgain { deleted: last_deletion(history, &container).await?, is_own: true });
     }

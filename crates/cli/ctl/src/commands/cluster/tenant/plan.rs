@@ -83,7 +83,10 @@ impl Change {
         {
             request.prefix = Some([&prefix[..], b"/"].concat().into());
         }
-        let after = tenants.check_proposal(&request).map_err(|error| error.to_string())?.ok_or("tenant set removes no tenant")?;
+        let after = tenants
+            .check_proposal(&request)
+            .map_err(|error| error.to_string())?
+            .ok_or("tenant set removes no tenant")?;
         Ok(Change { request, before, after })
     }
 

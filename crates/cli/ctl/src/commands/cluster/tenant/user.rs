@@ -74,9 +74,10 @@ pub(super) async fn write(cluster: &Cluster, tenant: &Tenant, step: Step) -> Res
         }
         Step::GrantRole => cluster.send(AuthUserGrantRoleRequest { user, role }).await.map(|_| None),
         Step::AddRecord => cluster.send(AuthRoleAddRequest { name: record }).await.map(|_| None),
-        Step::Record(perm) => {
-            cluster.send(AuthRoleGrantPermissionRequest { name: record, perm: Some(perm) }).await.map(|_| None)
-        }
+        Step::Record(perm) => cluster
+            .send(AuthRoleGrantPermissionRequest { name: record, perm: Some(perm) })
+            .await
+            .map(|_| None),
         Step::DeleteRecord => cluster.send(AuthRoleDeleteRequest { role: record }).await.map(|_| None),
     };
     match written {
@@ -94,7 +95,8 @@ pub(super) async fn report(cluster: &Cluster, change: &Change, has_changed: bool
     if tenant.user.is_empty() {
         return Ok(());
     }
-    let (access, shown, role) = (read(cluster, change).await?, human::one_line(&tenant.user), role(&tenant.name));
+    let (access, shown, role) =
+        (read(cluster, change).await?, human::one_line(&tenant.user), role(&tenant.name));
     if !access.has_user {
         eprintln!(
             "The tenant's user {shown} does not exist. To add the user, run the command again with --user; \

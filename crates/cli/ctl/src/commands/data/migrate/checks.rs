@@ -49,9 +49,12 @@ pub(super) async fn all(members: &mut Members, replaced: &BTreeMap<String, Strin
     // The check `members` reports members that do not respond. Such a member may exist only in a wrong member list, so in that case the lists are compared.
     let compared = match all.iter().all(|member| member.info.is_ok()) {
         true => Some(verification::compare(members, &all).await),
-        false => members.compare_lists(&all).await.map(|lists| ComparisonResult::Different(lists.to_string())),
+        false => {
+            members.compare_lists(&all).await.map(|lists| ComparisonResult::Different(lists.to_string()))
+        }
     };
-    let goes_back_with_difference = to == Kind::Etcd && matches!(compared, Some(ComparisonResult::Different(_)));
+    let goes_back_with_difference =
+        to == Kind::Etcd && matches!(compared, Some(ComparisonResult::Different(_)));
     print("alarms", alarms(members, goes_back_with_difference).await)?;
     if to == Kind::Etcd && has_tenants_or_history(members, &all).await {
         let advice = "the cluster uses tenants or --keep-history, which etcd does not support: turn them \

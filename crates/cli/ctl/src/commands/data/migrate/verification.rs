@@ -74,9 +74,9 @@ pub(super) async fn compare(members: &Members, all: &[Member]) -> ComparisonResu
     match keys::compare(&voters, MAX_WAIT).await {
         Keys::Same { revision } => ComparisonResult::Same(revision, gaps),
         Keys::Different(what) => ComparisonResult::Different(what),
-        Keys::CompactedDifferently => {
-            ComparisonResult::Different("for a minute, the members have had different compacted revisions".to_owned())
-        }
+        Keys::CompactedDifferently => ComparisonResult::Different(
+            "for a minute, the members have had different compacted revisions".to_owned(),
+        ),
         Keys::NotCompared(why) => ComparisonResult::Failed(why),
     }
 }

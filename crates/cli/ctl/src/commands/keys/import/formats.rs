@@ -120,7 +120,8 @@ fn list(
         entry.and_then(&mut *visit).map_err(parse_error)
     })?;
     if format == Some(Format::Consul) && !evidence.has_own_field {
-        if let Some(line) = evidence.binary_value.or(evidence.encoded_key.filter(|_| !evidence.has_plain_key)) {
+        if let Some(line) = evidence.binary_value.or(evidence.encoded_key.filter(|_| !evidence.has_plain_key))
+        {
             return Err(ParseError { line, why: AMBIGUOUS.into() });
         }
         info.notes.insert("the list is read as a Consul export, so its values are decoded from base64");
@@ -163,9 +164,8 @@ pub(super) fn read(input: &mut dyn Read, visit: Visit<'_>) -> Result<FileInfo, P
             info.notes.insert("the file is `null`, which `jq .kvs` prints if it finds no keys");
         }
         Some(byte) => {
-            return Err(
-                scanner.parse_error(format!("the file begins with {}; {EXPECTED}", go_compat::quote(&[byte])))
-            );
+            return Err(scanner
+                .parse_error(format!("the file begins with {}; {EXPECTED}", go_compat::quote(&[byte]))));
         }
         None => return Err(scanner.parse_error("the file is empty")),
     }
@@ -173,7 +173,9 @@ pub(super) fn read(input: &mut dyn Read, visit: Visit<'_>) -> Result<FileInfo, P
         return Err(scanner.parse_error("there is text after the end of the export"));
     }
     if !outer.contains_key("kvs") && !outer.contains_key("keys") && integer(outer.get("count")) > Some(0) {
-        return Err(scanner.parse_error("the file has only a count and no keys; export again without --count-only"));
+        return Err(
+            scanner.parse_error("the file has only a count and no keys; export again without --count-only")
+        );
     }
     info.is_partial =
         outer.get("more") == Some(&Value::Bool(true)) || integer(outer.get("count")) > Some(listed);
@@ -220,8 +222,9 @@ fn entry(fields: &Fields, format: Format, line: u64, info: &mut FileInfo) -> Res
     let flags = integer(fields.get("flags"));
     let is_lock = lease != 0 && names_lease(&key, lease)
         || fields.get("session").and_then(Value::as_str).is_some_and(|session| !session.is_empty())
-        || flags
-            .is_some_and(|flags| flags != 0 && CONSUL_LOCKS.iter().any(|exact| is_rounded_from(flags, *exact)));
+        || flags.is_some_and(|flags| {
+            flags != 0 && CONSUL_LOCKS.iter().any(|exact| is_rounded_from(flags, *exact))
+        });
     if flags != Some(0) && !is_lock {
         info.notes.insert("Consul's flags are not imported");
     }
@@ -333,8 +336,13 @@ mod tests {
         assert!(entries(&[bytes(&file), vec![b' ']].concat()).is_err(), "half a unit at the end");
         for at in 1..=file.len() {
             for surrogate in [0xd800, 0xdc00] {
-                let parse_error = entries(&bytes(&[&file[..at], &[surrogate], &file[at..]].concat())).unwrap_err();
-                assert_eq!(parse_error.line, file[..at].split(|unit| *unit == 10).count() as u64, "{at}: {parse_error:?}");
+                let parse_error =
+                    entries(&bytes(&[&file[..at], &[surrogate], &file[at..]].concat())).unwrap_err();
+                assert_eq!(
+                    parse_error.line,
+                    file[..at].split(|unit| *unit == 10).count() as u64,
+                    "{at}: {parse_error:?}"
+                );
             }
         }
     }

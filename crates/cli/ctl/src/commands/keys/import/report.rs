@@ -1,8 +1,8 @@
 //! What `import` prints about its keys.
 
 use super::Decision;
-use crate::base::output::Printer;
 use crate::base::human;
+use crate::base::output::Printer;
 use crate::writing::plan::Action;
 
 /// The actions that skip a key of the file, each with its reason and the advice.

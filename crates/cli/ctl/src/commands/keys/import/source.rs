@@ -12,7 +12,7 @@ use go_compat::flags::Flags;
 use go_compat::text;
 use tempfile::SpooledTempFile;
 
-use super::formats::{self, FileInfo, Entry};
+use super::formats::{self, Entry, FileInfo};
 use crate::base::failure::Failure;
 use crate::base::human;
 use crate::commands::keys::meter::Meter;

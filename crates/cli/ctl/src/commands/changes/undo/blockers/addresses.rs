@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kubernetes::{is_encrypted, service_addresses};
 
-use super::{Object, Blockers, Undo, scan};
+use super::{Blockers, Object, Undo, scan};
 use crate::base::failure::Failure;
 use crate::base::human;
 use crate::writing::plan::Action;

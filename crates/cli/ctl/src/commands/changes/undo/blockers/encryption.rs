@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use kubernetes::encryption_key;
 
-use super::{Object, Blockers, Undo, scan};
+use super::{Blockers, Object, Undo, scan};
 use crate::base::failure::Failure;
 use crate::base::human;
 use crate::connection::cluster::Cluster;

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::cairnpb::Version;
 use kubernetes::{Container, Path};
 
-use super::{Object, Blockers, Undo};
+use super::{Blockers, Object, Undo};
 use crate::base::failure::Failure;
 use crate::base::human;
-use crate::commands::changes::undo::deletion_start::{self, Deletion};
 use crate::commands::changes::undo::container::title;
+use crate::commands::changes::undo::deletion_start::{self, Deletion};
 use crate::commands::changes::undo::history::History;
 use crate::connection::cluster::Cluster;
 use crate::reading::roots::{self, Versions as _};
@@ -67,7 +67,8 @@ async fn absence(undo: &Undo<'_>, container: &Container) -> Result<Option<String
     let is_deleted = match undo.cluster.newest(&key, 0).await? {
         Some(newest) if !newest.deleted => {
             let deletion =
-                deletion_start::of_container(History::Cluster(undo.cluster), container, newest.revision).await?;
+                deletion_start::of_container(History::Cluster(undo.cluster), container, newest.revision)
+                    .await?;
             return Ok((!matches!(deletion, Deletion::None)).then(|| deleted_with(&key)));
         }
         Some(_) => true,

@@ -6,7 +6,7 @@ use api::mvccpb::KeyValue;
 use bytes::Bytes;
 use kubernetes::{Container, is_encrypted};
 
-use super::{Object, Blockers, Undo};
+use super::{Blockers, Object, Undo};
 use crate::base::failure::Failure;
 use crate::base::human;
 use crate::commands::changes::undo::deletion_start::{self, Deletion};
