@@ -638,7 +638,8 @@ fn started(name: &'static str, matches: &ArgMatches, argument: &str) -> Result<S
     let is_t4 = name == T4;
     let version = version(&binary, if is_t4 { "version" } else { "--version" });
     let version = Some(version.with_context(|| missing(name, &binary))?);
-    let (scratch, members) = (optional(matches, "scratch"), members(matches));
+    let scratch = optional(matches, "scratch");
+    let members = members(matches);
     let gigabytes = optional(matches, "gigabytes").unwrap_or(0.0);
     let program = Program {
         binary,

@@ -65,7 +65,8 @@ impl System {
         let run = |mut subject: Subject<'_>| (row.run)(&mut subject, settings);
         match &self.source {
             Source::Running(address, probe) => {
-                let (addresses, probe) = (vec![*address], probe.clone());
+                let addresses = vec![*address];
+                let probe = probe.clone();
                 run(Subject { addresses, probe, server: None, is_cairn: false })
             }
             Source::Start(program) => {
@@ -73,7 +74,8 @@ impl System {
                     Some(mut server) => server.start_again(First::Read).map(|_| server)?,
                     None => Server::start(program)?,
                 };
-                let (addresses, probe) = (server.addresses()?, server.probe());
+                let addresses = server.addresses()?;
+                let probe = server.probe();
                 let is_cairn = self.name == CAIRN;
                 let result = run(Subject { addresses, probe, server: Some(&mut server), is_cairn })?;
                 if settings.gigabytes.is_some() {
@@ -174,8 +176,8 @@ impl Outcome {
         let pairs = self.of(CAIRN)?.rounds.iter().zip(&self.of(rival)?.rounds);
         let ratios = pairs.filter_map(|(ours, theirs)| Some(ours.get(metric)? / theirs.get(metric)?));
         let ratios: Vec<f64> = ratios.filter(|ratio| ratio.is_finite()).collect();
-        let (low, high) =
-            (ratios.iter().copied().reduce(f64::min)?, ratios.iter().copied().reduce(f64::max)?);
+        let low = ratios.iter().copied().reduce(f64::min)?;
+        let high = ratios.iter().copied().reduce(f64::max)?;
         Some((low, high))
     }
 }

@@ -88,7 +88,8 @@ pub(crate) fn run(task: &Task) -> Result<()> {
     for (name, program) in &task.systems {
         let mut callgrind = Callgrind::new()?;
         let server = Server::start(&callgrind.wrap(program))?;
-        let (address, pid) = (server.address(0), server.probe().pids[0]);
+        let address = server.address(0);
+        let pid = server.probe().pids[0];
         fill(address, PREFIX, 0..KEYS, VALUE)?;
         std::thread::sleep(FLUSHED);
         for load in &task.loads {
@@ -99,7 +100,8 @@ pub(crate) fn run(task: &Task) -> Result<()> {
             }
             let profile = callgrind.dump(pid)?;
             let (instructions, allocations) = read(&profile)?;
-            let (instructions, allocations) = (instructions as f64 / units, allocations as f64 / units);
+            let instructions = instructions as f64 / units;
+            let allocations = allocations as f64 / units;
             let ratio = instructions / *references.entry(load.name).or_insert(instructions);
             println!("| `{}` | {name} | {instructions:.0} | {ratio:.3} | {allocations:.1} |", load.name);
             if let Some(kept) = &task.profiles {
@@ -158,8 +160,10 @@ fn control(pid: u32, command: &str) -> Result<()> {
 
 /// The instructions and the allocations in a file of callgrind. It names a function once, and then only gives its number.
 fn totals(profile: &str) -> Result<(u64, u64)> {
-    let (mut names, mut called) = (HashMap::new(), "");
-    let (mut instructions, mut allocations) = (None, 0);
+    let mut names = HashMap::new();
+    let mut called = "";
+    let mut instructions = None;
+    let mut allocations = 0;
     for line in profile.lines() {
         match line.split_once(['=', ':']) {
             Some((kind @ ("fn" | "cfn"), function)) => {

@@ -122,7 +122,8 @@ pub(crate) fn measure<T: Send>(
         let threads: Vec<_> = (0..plan.threads)
             .map(|index| {
                 let shard = Shard { index, addresses: &plan.addresses, of: plan.threads, gate: &gate };
-                let (body, gate) = (&body, &gate);
+                let body = &body;
+                let gate = &gate;
                 scope.spawn(move || {
                     let result = run_shard(gate, body(shard));
                     if result.is_err() {
@@ -137,7 +138,9 @@ pub(crate) fn measure<T: Send>(
             bail!("setup failed");
         };
         sleep_until(window.start);
-        let (began, cpu, machine) = (Instant::now(), probe.cpu_seconds(), Machine::now());
+        let began = Instant::now();
+        let cpu = probe.cpu_seconds();
+        let machine = Machine::now();
         let written = probe.written();
         let used = |seconds| Usage {
             seconds,

@@ -78,8 +78,8 @@ pub(crate) fn run(task: &Task) -> Result<Value> {
             let mut interruptions =
                 interruptions(program, way, task.times).with_context(|| format!("{name}, {}", way.name()))?;
             interruptions.sort_by(f64::total_cmp);
-            let (median, worst) =
-                (interruptions[interruptions.len() / 2], interruptions[interruptions.len() - 1]);
+            let median = interruptions[interruptions.len() / 2];
+            let worst = interruptions[interruptions.len() - 1];
             let mean = interruptions.iter().sum::<f64>() / interruptions.len() as f64;
             let verdict = match way.target() {
                 Some(target) if *name == crate::compare::CAIRN => {
@@ -188,10 +188,13 @@ async fn write(address: SocketAddr, acknowledged: Rc<RefCell<Vec<Acknowledged>>>
         let lost = Rc::new(RefCell::new(false));
         while !*lost.borrow() {
             schedule.tick().await;
-            let (mut kv, lost, acknowledged) = (connection.kv(), lost.clone(), acknowledged.clone());
+            let mut kv = connection.kv();
+            let lost = lost.clone();
+            let acknowledged = acknowledged.clone();
             tokio::task::spawn_local(async move {
                 let asked = Instant::now();
-                let (key, value) = (Bytes::from_static(b"failover"), Bytes::from_static(b"value"));
+                let key = Bytes::from_static(b"failover");
+                let value = Bytes::from_static(b"value");
                 let put = kv.put(PutRequest { key, value, ..Default::default() });
                 match tokio::time::timeout(TIMEOUT, put).await {
                     Ok(Ok(_)) => acknowledged.borrow_mut().push(Acknowledged { asked, at: Instant::now() }),

@@ -73,7 +73,8 @@ impl Histograms {
             return None;
         }
         let rank = quantile * all;
-        let (mut below, mut from) = (0.0, 0.0);
+        let mut below = 0.0;
+        let mut from = 0.0;
         for (bound, count) in counted {
             if count >= rank {
                 // There is no upper bound to interpolate.
@@ -101,7 +102,8 @@ mod tests {
             lines.map(|(bound, count)| format!("sync_seconds_bucket{{le=\"{bound}\"}} {count}\n")).collect()
         };
         let parse = |counts| Histograms::parse(&String::from_iter::<[String; 1]>([text(counts)]));
-        let (before, after) = (parse([5, 5, 5, 5]), parse([55, 95, 105, 106]));
+        let before = parse([5, 5, 5, 5]);
+        let after = parse([55, 95, 105, 106]);
         let at = |quantile| after.quantile_since(&before, "sync_seconds", quantile);
         assert!((at(0.5).unwrap() - 0.00102).abs() < 1e-4, "{:?}", at(0.5));
         assert!((at(0.95).unwrap() - 0.00319).abs() < 1e-4, "{:?}", at(0.95));

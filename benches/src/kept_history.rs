@@ -57,8 +57,8 @@ impl Load {
 
     /// The key of an object with a random name.
     fn key(&self, number: u64) -> Bytes {
-        let (mut key, mut random) =
-            (format!("{PREFIX}team-{:03}/", number % NAMESPACES), Random::new(number));
+        let mut key = format!("{PREFIX}team-{:03}/", number % NAMESPACES);
+        let mut random = Random::new(number);
         while key.len() < self.key_length {
             key += &format!("{:016x}", random.next_u64());
         }
@@ -74,7 +74,8 @@ pub(crate) fn run(program: &Program) -> Result<()> {
             let threads = [false, true].map(|keeps| scope.spawn(move || growth(program, load, keeps)));
             threads.map(|thread| thread.join().ok().context("a load has panicked")?)
         });
-        let (without, with) = (without?, with?);
+        let without = without?;
+        let with = with?;
         println!("| {} | {without:.0} | {with:.0} | {:.0} |", load.name, with - without);
     }
     Ok(())
@@ -86,7 +87,9 @@ fn growth(program: &Program, load: &Load, keeps: bool) -> Result<f64> {
     program.flags.push(MEMORY_LIMIT.to_owned());
     program.flags.extend(keeps.then(|| "--keep-history=6h".to_owned()));
     let server = Server::start(&program)?;
-    let (address, value, mut samples) = (server.address(0), value(VALUE), Vec::new());
+    let address = server.address(0);
+    let value = value(VALUE);
+    let mut samples = Vec::new();
     fill(address, "ballast/", 0..BALLAST, 10_000)?;
     // By then, the cluster has also adopted `--keep-history`.
     std::thread::sleep(FLUSHED);

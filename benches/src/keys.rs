@@ -64,14 +64,16 @@ pub(crate) fn put_in_batches(
     run_calls(async {
         let connection = Connection::open(address).await?;
         let mut objects = objects.peekable();
-        let (mut tasks, mut reached) = (JoinSet::<Result<i64>>::new(), 0);
+        let mut tasks = JoinSet::<Result<i64>>::new();
+        let mut reached = 0;
         while objects.peek().is_some() {
             if tasks.len() == TASKS * BATCH / batch
                 && let Some(revision) = tasks.join_next().await
             {
                 reached = reached.max(revision??);
             }
-            let (mut kv, success) = (connection.kv(), next_batch(&mut objects, batch));
+            let mut kv = connection.kv();
+            let success = next_batch(&mut objects, batch);
             tasks.spawn_local(async move {
                 let answer = kv.txn(TxnRequest { success, ..Default::default() }).await?.into_inner();
                 Ok(answer.header.map_or(0, |header| header.revision))
@@ -86,7 +88,8 @@ pub(crate) fn put_in_batches(
 
 /// At least one put, if there is one, and as many as a transaction may hold.
 fn next_batch(objects: &mut Peekable<impl Iterator<Item = (Bytes, Bytes)>>, batch: usize) -> Vec<RequestOp> {
-    let (mut puts, mut bytes) = (Vec::new(), 0);
+    let mut puts = Vec::new();
+    let mut bytes = 0;
     while puts.len() < batch
         && let Some((key, value)) =
             objects.next_if(|(_, value)| puts.is_empty() || bytes + value.len() <= BATCH_BYTES)

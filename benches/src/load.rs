@@ -220,7 +220,8 @@ where
     let mut tasks = JoinSet::new();
     let mut turns = calls.iter().cycle();
     while let (Some(due), Some(call)) = (schedule.recv().await, turns.next()) {
-        let (call, timed) = (call.clone(), timed.clone());
+        let call = call.clone();
+        let timed = timed.clone();
         tasks.spawn_local(async move {
             (*call)().await?;
             timed.borrow_mut().push(Timed { due, latency: due.elapsed() });
@@ -260,7 +261,8 @@ mod tests {
     /// The server answers no call before the twentieth has arrived.
     #[test]
     fn a_stall_is_charged_to_every_call_that_was_due_in_it() {
-        let (seen, release) = (Rc::new(Cell::new(0)), Rc::new(Notify::new()));
+        let seen = Rc::new(Cell::new(0));
+        let release = Rc::new(Notify::new());
         let stop = Arc::new(AtomicBool::new(false));
         let call = {
             let stop = stop.clone();

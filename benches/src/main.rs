@@ -154,7 +154,8 @@ fn measure(task: &Measure) -> Result<bool> {
         }
     };
     say(report::head(&head));
-    let (mut outcomes, mut stores) = (Vec::new(), Stores::new());
+    let mut outcomes = Vec::new();
+    let mut stores = Stores::new();
     for row in &task.rows {
         match compare::run_row(row, &task.systems, task.rounds, &task.settings, &mut stores) {
             Some(outcome) => {

@@ -180,9 +180,11 @@ impl Server {
     }
 
     fn next_member(&self) -> Result<Member> {
-        let (client, peer) = (Port::reserve()?, Port::reserve()?);
+        let client = Port::reserve()?;
+        let peer = Port::reserve()?;
         let number = self.size();
-        let (name, data) = (format!("m{number}"), self.home().join(format!("data{number}")));
+        let name = format!("m{number}");
+        let data = self.home().join(format!("data{number}"));
         let log = Some(self.home().join(format!("log{number}")));
         let peer_tls = self.program.flags.iter().any(|flag| flag == PEER_TLS);
         let settings =

@@ -173,7 +173,8 @@ fn counter(io: &str, name: &str) -> Option<u64> {
 fn disk_speed(file: &mut fs::File) -> std::io::Result<f64> {
     const BATCH: usize = 4 << 20;
     const BATCHES: usize = 64;
-    let (batch, began) = (crate::keys::value(BATCH), Instant::now());
+    let batch = crate::keys::value(BATCH);
+    let began = Instant::now();
     for _ in 0..BATCHES {
         file.write_all(&batch)?;
         file.sync_data()?;

@@ -92,7 +92,8 @@ fn percentiles(mut times: Vec<Duration>) -> String {
 fn round(server: &Server, at_once: usize) -> Result<Vec<Sample>> {
     let directory = tempfile::tempdir()?;
     let ports: Result<Vec<_>> = (0..at_once).map(|_| Ok((Port::reserve()?, Port::reserve()?))).collect();
-    let (ports, barrier) = (ports?, Barrier::new(at_once));
+    let ports = ports?;
+    let barrier = Barrier::new(at_once);
     let started: Vec<Result<(Sample, Running)>> = std::thread::scope(|scope| {
         let spawn = |(client, peer): &(Port, Port)| {
             let (client, peer, data) =
@@ -148,7 +149,8 @@ fn start_etcd(
 
 fn put(url: &str) -> Result<()> {
     const REQUEST: &str = "POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: 14\r\n\r\n{\"key\":\"aw==\"}";
-    let (mut stream, mut response) = (TcpStream::connect(url.trim_start_matches("http://"))?, String::new());
+    let mut stream = TcpStream::connect(url.trim_start_matches("http://"))?;
+    let mut response = String::new();
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(REQUEST.as_bytes())?;
     stream.read_to_string(&mut response)?;

@@ -68,7 +68,8 @@ pub(crate) fn run(task: &Task) -> Result<()> {
 fn held(server: &Server) -> Result<(i64, i64)> {
     run_calls(async {
         let mut kv = Connection::open(server.address(0)).await?.kv();
-        let (key, range_end) = (keys::key(PREFIX, 0), keys::prefix_end(PREFIX));
+        let key = keys::key(PREFIX, 0);
+        let range_end = keys::prefix_end(PREFIX);
         let question = RangeRequest { key, range_end, count_only: true, ..Default::default() };
         let answer = kv.range(question).await?.into_inner();
         Ok((answer.count, answer.header.map_or(0, |header| header.revision)))

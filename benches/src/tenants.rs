@@ -118,7 +118,8 @@ fn timed_round(server: &Server) -> Result<f64> {
 
 /// The instructions per put in each round, and per second of an idle server.
 fn counted_rounds(program: &Program, quota: Option<i64>) -> Result<(Vec<f64>, f64)> {
-    let (mut callgrind, mut server) = (Callgrind::new()?, start(program, quota)?);
+    let mut callgrind = Callgrind::new()?;
+    let mut server = start(program, quota)?;
     server.stop()?;
     server.change_program(&callgrind.wrap(program));
     server.start_again(First::Read)?;

@@ -64,7 +64,8 @@ pub(crate) fn run(program: &Program) -> Result<()> {
         let began = Instant::now();
         let flags = [program.flags.clone(), vec![PEER_TLS.to_owned()]].concat();
         let mut server = Server::start(&Program { members, flags, ..program.clone() })?;
-        let (small, large) = (values(&SMALL), values(&LARGE));
+        let small = values(&SMALL);
+        let large = values(&LARGE);
         put_all(
             server.address(0),
             (0..OBJECT_KEYS).map(|number| (key(OBJECTS, number), pick(&large, number))),
@@ -108,7 +109,9 @@ impl Clients {
         let open = |address: &SocketAddr| BatchClient::open(*address, self.tls.as_ref(), method.path());
         let mut clients: Vec<_> =
             self.addresses.iter().cycle().take(connections).map(open).collect::<Result<_>>()?;
-        let (began, mut sent, mut received) = (Instant::now(), 0, 0);
+        let began = Instant::now();
+        let mut sent = 0;
+        let mut received = 0;
         while sent == 0 || received < sent {
             let goes_on = sent == 0 || began.elapsed() < STEP;
             for client in &mut clients {
@@ -207,7 +210,8 @@ fn writes(clients: &Clients) -> Result<()> {
 
 /// Kubernetes' compare-and-puts. One that fails learns the key's revision from its get.
 fn updates(clients: &Clients, (connections, depth): Shape, prefix: &str, lengths: &[usize]) -> Result<()> {
-    let (keys, values) = (connections as u64 * depth * 3, values(lengths));
+    let keys = connections as u64 * depth * 3;
+    let values = values(lengths);
     let revisions = vec![Cell::new(0); keys as usize];
     let revision = |number: u64| &revisions[(number % keys) as usize];
     let update = |number| {
@@ -271,7 +275,8 @@ fn watches(addresses: &[SocketAddr], writers: &Clients) -> Result<()> {
 async fn receive(connection: Connection, creates: Vec<WatchCreateRequest>) -> Result<()> {
     let request = |create| WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let requests = tokio_stream::iter(creates).map(request).chain(tokio_stream::pending());
-    let (mut client, path) = (connection.raw(), PathAndQuery::from_static(Method::Watch.path()));
+    let mut client = connection.raw();
+    let path = PathAndQuery::from_static(Method::Watch.path());
     client.ready().await?;
     let responses = client.streaming(tonic::Request::new(requests), path, Raw(PhantomData)).await?;
     let mut responses = responses.into_inner();
@@ -287,7 +292,8 @@ async fn revision(connection: &Connection) -> Result<i64> {
 /// Lets 40 clients repeat `round` for one step. It gets a number that is unique.
 async fn repeat(round: impl AsyncFn(u64) -> Result<()> + Clone + 'static) -> Result<()> {
     const CLIENTS: u64 = 40;
-    let (began, mut clients) = (Instant::now(), JoinSet::new());
+    let began = Instant::now();
+    let mut clients = JoinSet::new();
     for mut number in 0..CLIENTS {
         let round = round.clone();
         clients.spawn_local(async move {

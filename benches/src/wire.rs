@@ -66,7 +66,8 @@ mod tests {
     use prost::Message;
 
     fn record(key: &'static [u8], value: &'static [u8]) -> KeyValue {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         KeyValue { key, value, create_revision: 300, mod_revision: 70_000, version: 2, lease: -1 }
     }
 

@@ -114,7 +114,8 @@ impl Authority {
 impl Pair {
     /// Writes both to `name.crt` and `name.key`; returns the paths.
     pub fn write(&self, dir: &Path, name: &str) -> (PathBuf, PathBuf) {
-        let (cert, key) = (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")));
+        let cert = dir.join(format!("{name}.crt"));
+        let key = dir.join(format!("{name}.key"));
         replace(&cert, self.cert.as_bytes());
         replace(&key, self.key.as_bytes());
         (cert, key)

@@ -64,7 +64,9 @@ pub fn run(command: &mut Command, line: &Line, limit: Duration) -> Result<Outcom
             let _ = sender.send(String::from_utf8_lossy(&line).into_owned());
         }
     });
-    let (mut seen, mut has_ended, mut late) = (Vec::new(), false, false);
+    let mut seen = Vec::new();
+    let mut has_ended = false;
+    let mut late = false;
     while line.until.is_none_or(|count| seen.len() < count) && !has_ended && !late {
         match lines.recv_timeout(limit) {
             Ok(line) => seen.push(line),

@@ -114,7 +114,8 @@ impl Server {
         configure: impl FnOnce(&str, &str) -> (Vec<String>, Vec<(String, String)>),
     ) -> Result<Self> {
         let mut stopped = Stopped::lone(binary(), directory, &[])?;
-        let (member, launch) = (&stopped.members[0], &mut stopped.launches[0]);
+        let member = &stopped.members[0];
+        let launch = &mut stopped.launches[0];
         (launch.arguments, launch.environment) = configure(&member.client.url(), &member.peer.url());
         stopped.start()
     }

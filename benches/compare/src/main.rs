@@ -30,7 +30,8 @@ fn measure(library: &str, cluster: &mut dyn Cluster) {
         for _ in 0..100 {
             cluster.write(entries);
         }
-        let (began, mut written) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut written = 0;
         while began.elapsed() < TIME {
             cluster.write(entries);
             written += entries;

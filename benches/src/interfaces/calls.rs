@@ -46,7 +46,8 @@ async fn grant(to: &Connection) -> Result<i64> {
 }
 
 pub(super) fn count_keys(address: SocketAddr, prefix: &str) -> Result<usize> {
-    let (key, range_end) = (Bytes::from(prefix.to_owned()), prefix_end(prefix));
+    let key = Bytes::from(prefix.to_owned());
+    let range_end = prefix_end(prefix);
     let request = RangeRequest { key, range_end, count_only: true, ..Default::default() };
     Ok(ask_any(&[address], async |to| to.kv().range(request.clone()).await)?.get_ref().count as usize)
 }
@@ -189,7 +190,8 @@ fn watcher(key: &Bytes) -> WatchCreateRequest {
 /// One watcher receives the events of all keys.
 pub(super) fn history(at: &Scene<'_>) -> Result<()> {
     at.connected(async |to| {
-        let (range_end, key) = (prefix_end(PREFIX), Bytes::from(PREFIX));
+        let range_end = prefix_end(PREFIX);
+        let key = Bytes::from(PREFIX);
         let create = WatchCreateRequest { range_end, start_revision: 1, ..watcher(&key) };
         await_events(&mut watch(&to, vec![create]).await?, at.stage.input.pairs.len()).await
     })
@@ -205,7 +207,9 @@ pub(super) fn distinct_watchers(at: &Scene<'_>) -> Result<()> {
 pub(super) fn successive_watchers(at: &Scene<'_>) -> Result<()> {
     at.connected(async |to| {
         let (requests, stream) = mpsc::unbounded_channel();
-        let (mut client, mut stream, mut responses) = (to.watch(), Some(stream), None);
+        let mut client = to.watch();
+        let mut stream = Some(stream);
+        let mut responses = None;
         for (key, _) in at.stage.input.some(at.scaled(1_000)) {
             requests.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(watcher(key))) })?;
             if let Some(stream) = stream.take() {
@@ -261,7 +265,8 @@ pub(super) fn hash_kv(at: &Scene<'_>) -> Result<()> {
 
 pub(super) fn snapshot(at: &Scene<'_>) -> Result<()> {
     at.connected(async |to| {
-        let (mut parts, mut length) = (to.maintenance().snapshot(SnapshotRequest {}).await?.into_inner(), 0);
+        let mut parts = to.maintenance().snapshot(SnapshotRequest {}).await?.into_inner();
+        let mut length = 0;
         while let Some(part) = parts.message().await? {
             length += part.blob.len();
         }
@@ -356,7 +361,8 @@ fn contend(
     turn: impl AsyncFn(&Connection, i64) -> Result<()> + Copy + 'static,
 ) -> Result<()> {
     at.run(async {
-        let (mut clients, turns) = (JoinSet::new(), at.scaled(30));
+        let mut clients = JoinSet::new();
+        let turns = at.scaled(30);
         for _ in 0..10 {
             let to = Connection::open(at.address).await?;
             clients.spawn_local(async move {
@@ -403,7 +409,8 @@ pub(super) fn connections(at: &Scene<'_>) -> Result<()> {
 pub(super) fn handshakes(at: &Scene<'_>, resumes: bool) -> Result<()> {
     let mut tls = rustls::ClientConfig::clone(at.stage.tls.as_ref().context("the server has no TLS")?);
     tls.resumption = if resumes { Resumption::default() } else { Resumption::disabled() };
-    let (tls, address) = (Arc::new(tls), at.stage.server.tls_addresses()[0]);
+    let tls = Arc::new(tls);
+    let address = at.stage.server.tls_addresses()[0];
     let connect = || at.run(async { greet(&Connection::open_secure(address, &tls).await?).await });
     connect()?;
     at.begin()?;

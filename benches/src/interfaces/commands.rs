@@ -202,7 +202,8 @@ struct Run<'a> {
 
 impl<'a> Run<'a> {
     fn new(task: &'a Task, product: Product, stage: &'a Stage<'a>) -> Result<Run<'a>> {
-        let (address, directory) = (stage.server.addresses()?[0], TempDir::new_in(stage.server.home())?);
+        let address = stage.server.addresses()?[0];
+        let directory = TempDir::new_in(stage.server.home())?;
         Ok(Run { task, product, stage, address, port: Port::reserve()?, directory })
     }
 
@@ -262,7 +263,8 @@ impl<'a> Run<'a> {
         if program != "utl" {
             command.args(self.connection());
         }
-        let (directory, errors) = (self.directory.path(), tempfile::tempfile()?);
+        let directory = self.directory.path();
+        let errors = tempfile::tempfile()?;
         command.args(words.split(' ')).current_dir(directory);
         let is_inherited = |name: &OsString| INHERITED.iter().any(|inherited| name == inherited);
         command.env_clear().envs(std::env::vars_os().filter(|(name, _)| is_inherited(name)));

@@ -78,7 +78,8 @@ impl Input {
 
     fn of(count: usize, values: &[Bytes], random: &mut Random, scale: f64) -> Input {
         let pair = |number: usize| {
-            let (folder, place) = (number / KEYS_PER_FOLDER, number % KEYS_PER_FOLDER);
+            let folder = number / KEYS_PER_FOLDER;
+            let place = number % KEYS_PER_FOLDER;
             let key = format!("{PREFIX}team-{folder:06}/app-{place:02}-{:08x}", random.next_u64() as u32);
             (Bytes::from(key), values[random.below(values.len())].clone())
         };

@@ -29,7 +29,8 @@ pub(super) static JOBS: &[Job] = &[
         calls::range(at, RangeRequest { keys_only: true, ..Default::default() })
     }),
     job("server/range-sorted", MANY, |at| {
-        let (sort_order, sort_target) = (SortOrder::Descend.into(), SortTarget::Value.into());
+        let sort_order = SortOrder::Descend.into();
+        let sort_target = SortTarget::Value.into();
         calls::range(at, RangeRequest { sort_order, sort_target, ..Default::default() })
     }),
     job("server/range-filtered", MANY, calls::newest),

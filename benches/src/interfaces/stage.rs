@@ -94,7 +94,8 @@ async fn add_crowd(address: SocketAddr, count: usize) -> Result<()> {
     let connection = Connection::open(address).await?;
     add_user(&connection, "many").await?;
     for id in 1..=count as i64 {
-        let (name, key) = (format!("service-{id}"), key("/leased/", id as u64));
+        let name = format!("service-{id}");
+        let key = key("/leased/", id as u64);
         add_user(&connection, &name).await?;
         let grant = AuthUserGrantRoleRequest { user: "many".into(), role: name };
         connection.auth().user_grant_role(grant).await?;

@@ -62,7 +62,9 @@ impl Outcome {
     }
 
     pub(super) fn line(&self) -> String {
-        let (theirs, ours, ratio) = (self.millis(Product::Etcd), self.millis(Product::Cairn), self.ratio());
+        let theirs = self.millis(Product::Etcd);
+        let ours = self.millis(Product::Cairn);
+        let ratio = self.ratio();
         match &self.failure {
             Some(failure) => format!("| `{}` | | | {failure} |", self.name),
             None => {

@@ -38,7 +38,8 @@ pub(super) struct Noticed {
 /// Runs `load` beside the modest clients, which have a thread of their own. Latency is measured from the time at which `load`
 /// calls its argument.
 pub(super) fn beside<T>(target: &Target, load: impl FnOnce(&dyn Fn()) -> Result<T>) -> Result<(T, Noticed)> {
-    let (is_done, (ready, is_ready)) = (&AtomicBool::new(false), mpsc::channel());
+    let is_done = &AtomicBool::new(false);
+    let (ready, is_ready) = mpsc::channel();
     let has_begun = &AtomicBool::new(false);
     std::thread::scope(|scope| {
         let clients = scope.spawn(move || run_calls(run(target, &ready, has_begun, is_done)));
@@ -58,7 +59,8 @@ async fn run(
     has_begun: &AtomicBool,
     is_done: &AtomicBool,
 ) -> Result<Noticed> {
-    let (leases, keys) = (target.connect().await?, target.connect().await?);
+    let leases = target.connect().await?;
+    let keys = target.connect().await?;
     tokio::task::spawn_local(renew(leases.clone()));
     let mut grants = JoinSet::new();
     for first in 1..=250 {
@@ -72,11 +74,12 @@ async fn run(
     }
     grants.join_all().await.into_iter().collect::<Result<(), _>>()?;
     ready.send(())?;
-    let (mut ticks, mut requests) = (interval(TICK), JoinSet::new());
+    let mut ticks = interval(TICK);
+    let mut requests = JoinSet::new();
     while !is_done.load(Ordering::Relaxed) {
         let due = ticks.tick().await;
-        let (latency, is_measured) =
-            (request(keys.clone(), due, requests.len() % 2 == 0), has_begun.load(Ordering::Relaxed));
+        let latency = request(keys.clone(), due, requests.len() % 2 == 0);
+        let is_measured = has_begun.load(Ordering::Relaxed);
         requests.spawn_local(async move { Some(latency.await).filter(|_| is_measured) });
     }
     let mut latencies: Vec<Duration> = requests.join_all().await.into_iter().flatten().collect();
@@ -90,7 +93,8 @@ async fn run(
 }
 
 async fn request(connection: Connection, due: Instant, is_put: bool) -> Duration {
-    let (mut kv, key) = (connection.kv(), "/bystander".into());
+    let mut kv = connection.kv();
+    let key = "/bystander".into();
     let call = async {
         match is_put {
             true => kv.put(PutRequest { key, ..Default::default() }).await.map(drop),
@@ -102,12 +106,13 @@ async fn request(connection: Connection, due: Instant, is_put: bool) -> Duration
 
 /// Renews all leases for ever, also those that are not granted yet. Opens a new stream if one fails.
 async fn renew(connection: Connection) {
-    let (mut ticks, mut stream) = (interval(TICK), None);
+    let mut ticks = interval(TICK);
+    let mut stream = None;
     for first in (1..=TICKS_PER_RENEWAL).cycle() {
         ticks.tick().await;
         let sender = stream.get_or_insert_with(|| {
-            let ((sender, requests), mut client) =
-                (tokio::sync::mpsc::unbounded_channel(), connection.lease());
+            let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
+            let mut client = connection.lease();
             let reader = tokio::task::spawn_local(async move {
                 let mut responses =
                     client.lease_keep_alive(UnboundedReceiverStream::new(requests)).await?.into_inner();

@@ -94,9 +94,11 @@ pub(super) fn drive(
     begin: &dyn Fn(),
 ) -> Result<Vec<f64>> {
     run_calls(async {
-        let (mut callers, mut works) = (Vec::new(), Vec::new());
+        let mut callers = Vec::new();
+        let mut works = Vec::new();
         for crowd in crowds {
-            let (work, mut connections) = (Work::default(), Vec::new());
+            let work = Work::default();
+            let mut connections = Vec::new();
             for _ in 0..crowd.connections {
                 connections.push(match crowd.act {
                     // With the default window of gRPC's libraries, so that the driver does not buffer the responses.
@@ -155,8 +157,10 @@ impl Caller {
                     std::future::pending().await
                 }
                 Act::Once(_, path, request) if number == 0 => {
-                    let (connection, target, path, request) =
-                        (self.connection.clone(), self.target.clone(), *path, request.clone());
+                    let connection = self.connection.clone();
+                    let target = self.target.clone();
+                    let path = *path;
+                    let request = request.clone();
                     tokio::task::spawn_local(async move {
                         sleep(HEAD_START).await;
                         Caller { target, connection, work: Work::default() }.call(path, &request, None).await

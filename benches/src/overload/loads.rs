@@ -82,7 +82,10 @@ pub(crate) struct Load {
 }
 
 const fn load(name: &'static str, title: &'static str, crowd: fn() -> Crowd) -> Load {
-    let (data, needs_cairn, is_in_mix, is_optional) = (Data::Pods, false, true, false);
+    let data = Data::Pods;
+    let needs_cairn = false;
+    let is_in_mix = true;
+    let is_optional = false;
     Load { name, title, crowd, data, prepare: |_| Ok(()), needs_cairn, is_in_mix, is_optional }
 }
 

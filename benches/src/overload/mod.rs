@@ -141,9 +141,11 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 /// Runs these loads at once against the leader.
 fn measure(task: &Task, server: &Server, loads: &[&Load]) -> Result<Figures> {
     let mut target = Target { address: server.addresses()?[0], token: None };
-    let (is_done, deadline) = (AtomicBool::new(false), Instant::now() + task.window + KILL_AFTER);
+    let is_done = AtomicBool::new(false);
+    let deadline = Instant::now() + task.window + KILL_AFTER;
     let (memory, outcome) = std::thread::scope(|scope| {
-        let (probe, is_done) = (server.probe(), &is_done);
+        let probe = server.probe();
+        let is_done = &is_done;
         let memory = scope.spawn(move || watch_memory(&probe, is_done, deadline));
         let outcome = loads.iter().try_for_each(|load| (load.prepare)(&mut target)).and_then(|()| {
             let first_term = term(&target)?;
@@ -249,7 +251,8 @@ fn cost(task: &Task, program: &Program) -> Result<bool> {
     let mut is_met = true;
     for (name, _, mut costs) in rows {
         costs.sort_by(f64::total_cmp);
-        let (middle, spread) = (costs.len() / 2, costs.len().isqrt());
+        let middle = costs.len() / 2;
+        let spread = costs.len().isqrt();
         let [median, lower, upper] = [middle, middle - spread, middle + spread].map(|at| 100.0 * costs[at]);
         println!("| {name} | {median:+.1}% | {lower:+.1}% to {upper:+.1}% |");
         is_met &= costs[middle] <= MAX_COST;

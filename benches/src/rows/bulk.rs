@@ -27,7 +27,8 @@ pub(super) fn load(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sam
     subject.probe.reset_peak();
     let plan = Plan { warmup: Duration::ZERO, run: Run::ToTheEnd, ..subject.plan(settings) };
     let load = closed_loop(&plan, &subject.probe, settings.many(), async |caller: Caller| {
-        let (mut kv, value) = (caller.connection.kv(), value(VALUE));
+        let mut kv = caller.connection.kv();
+        let value = value(VALUE);
         let mut numbers = (caller.index as u64..keys).step_by(settings.clients);
         Ok(async move || {
             let Some(number) = numbers.next() else { return Ok(Step::Finished) };
@@ -75,12 +76,14 @@ fn grown_by_list(subject: &Subject<'_>, settings: &Settings, keys: usize) -> Res
     let probe = &subject.probe;
     let before = probe.rss();
     probe.reset_peak();
-    let (begun, cpu) = (Instant::now(), probe.cpu_seconds());
+    let begun = Instant::now();
+    let cpu = probe.cpu_seconds();
     let found = run_calls(list_once(subject.address()))?;
     let took = begun.elapsed().as_secs_f64();
     ensure!(found == keys, "{found} of {keys} keys listed");
 
-    let (after, peak) = (probe.cpu_seconds(), probe.peak_rss());
+    let after = probe.cpu_seconds();
+    let peak = probe.peak_rss();
     let mut sample = Sample::default();
     sample.set(Metric::Throughput, 1.0 / took);
     sample.set(Metric::P50, took);
@@ -94,7 +97,8 @@ fn grown_by_list(subject: &Subject<'_>, settings: &Settings, keys: usize) -> Res
 /// Reads all keys of the list in one answer and counts them.
 pub(super) async fn list_once(address: std::net::SocketAddr) -> Result<usize> {
     let mut client = Connection::open(address).await?.raw();
-    let (key, range_end) = (bytes::Bytes::from_static(b"list/"), prefix_end("list/"));
+    let key = bytes::Bytes::from_static(b"list/");
+    let range_end = prefix_end("list/");
     let request = RangeRequest { key, range_end, ..Default::default() };
     Ok(keys_in_range(&call_raw(&mut client, "/etcdserverpb.KV/Range", request).await?))
 }

@@ -50,9 +50,12 @@ async fn beside(
     next: &Rc<Cell<u64>>,
     window: Duration,
 ) -> Result<(f64, [f64; 3])> {
-    let (mut tasks, first, began) = (JoinSet::<Result<()>>::new(), next.get(), Instant::now());
+    let mut tasks = JoinSet::<Result<()>>::new();
+    let first = next.get();
+    let began = Instant::now();
     for _ in 0..readers {
-        let (mut kv, next) = (Connection::open(address).await?.kv(), Rc::clone(next));
+        let mut kv = Connection::open(address).await?.kv();
+        let next = Rc::clone(next);
         tasks.spawn_local(async move {
             while began.elapsed() < window {
                 let key = key("cold/", next.replace(next.get() + 1) * 7_919 % KEYS);

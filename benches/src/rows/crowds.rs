@@ -53,7 +53,9 @@ async fn measured<T>(
     count: u64,
     work: impl Future<Output = Result<T>>,
 ) -> Result<(T, Sample)> {
-    let (begun, cpu, rss) = (Instant::now(), probe.cpu_seconds(), probe.rss());
+    let begun = Instant::now();
+    let cpu = probe.cpu_seconds();
+    let rss = probe.rss();
     let crowd = work.await?;
     let mut sample = Sample::default();
     sample.set(Metric::WorkTime, begun.elapsed().as_secs_f64());
@@ -78,7 +80,8 @@ impl Putter {
         let thread = std::thread::spawn(move || {
             run_calls(async {
                 // A server may serve each connection on one of its threads. The puts are to meet the busy one.
-                let (mut connections, mut longest) = (Vec::new(), Duration::ZERO);
+                let mut connections = Vec::new();
+                let mut longest = Duration::ZERO;
                 for _ in 0..std::thread::available_parallelism()?.get() {
                     connections.push(Connection::open(address).await?);
                 }
@@ -122,7 +125,8 @@ pub(super) async fn for_each(
     at_once: u64,
     work: impl AsyncFn(&Connection, u64) -> Result<()> + Copy + 'static,
 ) -> Result<()> {
-    let (mut writers, mut connection) = (JoinSet::new(), Connection::open(address).await?);
+    let mut writers = JoinSet::new();
+    let mut connection = Connection::open(address).await?;
     for writer in 0..at_once {
         if writer % 50 == 49 {
             connection = Connection::open(address).await?;
@@ -150,7 +154,9 @@ async fn all<T: 'static>(mut tasks: JoinSet<Result<T>>) -> Result<Vec<T>> {
 }
 
 pub(super) fn watches(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
-    let (address, probe, watches) = (subject.address(), &subject.probe, settings.sized(WATCHES));
+    let address = subject.address();
+    let probe = &subject.probe;
+    let watches = settings.sized(WATCHES);
     probe.reset_peak();
     run_calls(async {
         let putter = Putter::start(address, MetadataMap::new());
@@ -173,7 +179,9 @@ pub(super) fn watches(subject: &mut Subject<'_>, settings: &Settings) -> Result<
 }
 
 pub(super) fn leases(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
-    let (address, probe, leases) = (subject.address(), subject.probe.clone(), settings.sized(LEASES));
+    let address = subject.address();
+    let probe = subject.probe.clone();
+    let leases = settings.sized(LEASES);
     probe.reset_peak();
     run_calls(async {
         let ((), granted) = measured(&probe, leases, for_each(address, leases, WRITERS, grant)).await?;
@@ -219,13 +227,16 @@ async fn renew_all(address: SocketAddr, leases: u64) -> Result<()> {
 }
 
 async fn count(address: SocketAddr, prefix: &str) -> Result<i64> {
-    let (key, range_end) = (Bytes::copy_from_slice(prefix.as_bytes()), prefix_end(prefix));
+    let key = Bytes::copy_from_slice(prefix.as_bytes());
+    let range_end = prefix_end(prefix);
     let request = RangeRequest { key, range_end, count_only: true, ..Default::default() };
     Ok(Connection::open(address).await?.kv().range(request).await?.into_inner().count)
 }
 
 pub(super) fn connections(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
-    let (address, probe, connections) = (subject.address(), &subject.probe, settings.sized(CONNECTIONS));
+    let address = subject.address();
+    let probe = &subject.probe;
+    let connections = settings.sized(CONNECTIONS);
     probe.reset_peak();
     run_calls(async {
         let putter = Putter::start(address, MetadataMap::new());
@@ -247,7 +258,9 @@ pub(super) fn connections(subject: &mut Subject<'_>, settings: &Settings) -> Res
 }
 
 pub(super) fn users(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
-    let (address, probe, users) = (subject.address(), &subject.probe, settings.sized(USERS));
+    let address = subject.address();
+    let probe = &subject.probe;
+    let users = settings.sized(USERS);
     probe.reset_peak();
     run_calls(async {
         let putter = Putter::start(address, MetadataMap::new());
@@ -258,7 +271,8 @@ pub(super) fn users(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sa
 }
 
 async fn add_user(connection: &Connection, number: u64) -> Result<()> {
-    let (name, prefix) = (format!("user{number}"), format!("home/{number}/"));
+    let name = format!("user{number}");
+    let prefix = format!("home/{number}/");
     let options = Some(UserAddOptions { no_password: true });
     add_role(connection, &name, &prefix).await?;
     let mut auth = connection.auth();
@@ -271,7 +285,8 @@ async fn add_user(connection: &Connection, number: u64) -> Result<()> {
 async fn add_role(connection: &Connection, name: &str, prefix: &str) -> Result<()> {
     let mut auth = connection.auth();
     auth.role_add(AuthRoleAddRequest { name: name.to_owned() }).await?;
-    let (key, range_end) = (Bytes::copy_from_slice(prefix.as_bytes()), prefix_end(prefix));
+    let key = Bytes::copy_from_slice(prefix.as_bytes());
+    let range_end = prefix_end(prefix);
     let perm = Some(Permission { perm_type: Type::Readwrite.into(), key, range_end });
     auth.role_grant_permission(AuthRoleGrantPermissionRequest { name: name.to_owned(), perm }).await?;
     Ok(())
@@ -285,7 +300,8 @@ pub(super) fn keys(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sam
     // What filling has left in memory is no part of what the keys need.
     let server = subject.own_server()?;
     server.start_again(First::Read)?;
-    let (probe, address) = (server.probe(), subject.address());
+    let probe = server.probe();
+    let address = subject.address();
     subject.probe = probe.clone();
     let mut sample = Sample::default();
     let growth = probe.rss().zip(empty).map(|(now, before)| now.saturating_sub(before));
@@ -295,7 +311,9 @@ pub(super) fn keys(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sam
         let putter = Putter::start(address, MetadataMap::new());
         let everything = RangeRequest { range_end: prefix_end("list/"), ..Default::default() };
         let mut list = async |metric, request: RangeRequest| {
-            let (begun, mut from, mut found) = (Instant::now(), 0, 0);
+            let begun = Instant::now();
+            let mut from = 0;
+            let mut found = 0;
             let mut client = Connection::open(address).await?.raw();
             while found < keys {
                 let request = RangeRequest { key: key("list/", from), ..request.clone() };
@@ -332,18 +350,22 @@ async fn log_in(connection: &Connection, name: &str) -> Result<MetadataMap> {
 }
 
 pub(super) fn revocation(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
-    let (address, probe, watches) = (subject.address(), &subject.probe, settings.sized(REVOKED));
+    let address = subject.address();
+    let probe = &subject.probe;
+    let watches = settings.sized(REVOKED);
     probe.reset_peak();
     run_calls(async {
         let connection = Connection::open(address).await?;
         add_role(&connection, "reader", "watch/").await?;
         for (name, role) in [("root", "root"), ("reader", "reader")] {
-            let (mut auth, password) = (connection.auth(), name.to_owned());
+            let mut auth = connection.auth();
+            let password = name.to_owned();
             auth.user_add(AuthUserAddRequest { name: name.into(), password, ..Default::default() }).await?;
             auth.user_grant_role(AuthUserGrantRoleRequest { user: name.into(), role: role.into() }).await?;
         }
         connection.auth().auth_enable(AuthEnableRequest {}).await?;
-        let (root, reader) = (log_in(&connection, "root").await?, log_in(&connection, "reader").await?);
+        let root = log_in(&connection, "root").await?;
+        let reader = log_in(&connection, "reader").await?;
         let keys: Vec<u64> = (0..watches).collect();
         let ranges = keys.into_iter().map(|number| (key("watch/", number), Bytes::new()));
         let mut watching = watch::open(&Connection::open(address).await?, reader, ranges).await?;
@@ -357,7 +379,8 @@ pub(super) fn revocation(subject: &mut Subject<'_>, settings: &Settings) -> Resu
         };
         let (ended, mut sample) = measured(probe, watches, async {
             connection.auth().role_revoke_permission(signed(revoke, &root)).await?;
-            let (mut ended, begun) = (0, Instant::now());
+            let mut ended = 0;
+            let begun = Instant::now();
             let mut last = begun;
             while ended < watches
                 && let Ok(answer) = tokio::time::timeout(QUIET, watching.answers.message()).await

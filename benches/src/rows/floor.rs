@@ -24,8 +24,9 @@ pub(super) fn compare(subject: &mut Subject<'_>, settings: &Settings, rate: f64)
     let server = subject.own_server()?;
     server.kill();
     let updates = (rate * settings.window.as_secs_f64()).ceil() as u32;
-    let ((mut client, leader), (to_one, one), (to_other, other)) =
-        (connection()?, connection()?, connection()?);
+    let (mut client, leader) = connection()?;
+    let (to_one, one) = connection()?;
+    let (to_other, other) = connection()?;
     let mut members = Vec::new();
     for (socket, followers) in [(leader, vec![to_one, to_other]), (one, Vec::new()), (other, Vec::new())] {
         // With its blocks in place, a sync writes no metadata.
@@ -51,7 +52,8 @@ pub(super) fn compare(subject: &mut Subject<'_>, settings: &Settings, rate: f64)
 
 /// Stores updates until its socket is closed, and returns its CPU time.
 fn member(mut socket: TcpStream, followers: &[TcpStream], wal: &File) -> Result<Duration> {
-    let (mut update, mut offset) = ([0; POD], 0);
+    let mut update = [0; POD];
+    let mut offset = 0;
     while socket.read_exact(&mut update).is_ok() {
         followers.iter().try_for_each(|mut follower| follower.write_all(&update))?;
         wal.write_all_at(&update, offset)?;
@@ -65,7 +67,8 @@ fn member(mut socket: TcpStream, followers: &[TcpStream], wal: &File) -> Result<
 
 fn connection() -> io::Result<(TcpStream, TcpStream)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    let (near, (far, _)) = (TcpStream::connect(listener.local_addr()?)?, listener.accept()?);
+    let near = TcpStream::connect(listener.local_addr()?)?;
+    let (far, _) = listener.accept()?;
     near.set_nodelay(true)?;
     far.set_nodelay(true)?;
     Ok((near, far))

@@ -43,7 +43,8 @@ pub(super) fn resumed_watches(subject: &mut Subject<'_>, _: &Settings) -> Result
         subject.fill("other/", turn * 100..(turn + 1) * 100, 10_000)?;
         subject.fill("nodes/", turn * 100..turn * 100 + 1, 100)?;
     }
-    let (address, range_end) = (subject.address(), prefix_end("nodes/"));
+    let address = subject.address();
+    let range_end = prefix_end("nodes/");
     let create = WatchCreateRequest { key: "nodes/".into(), range_end, start_revision, ..Default::default() };
     let cpu = cpu_of(subject, async {
         let mut streams = JoinSet::new();
@@ -69,11 +70,14 @@ pub(super) fn paged_list(subject: &mut Subject<'_>, settings: &Settings, keys: u
     let keys = settings.sized(keys);
     subject.fill("pods/", 0..keys, 100)?;
     flush(subject)?;
-    let (address, revision) = (subject.address(), revision(subject.address())?);
+    let address = subject.address();
+    let revision = revision(subject.address())?;
     let list = async || {
         let mut client = Connection::open(address).await?.raw();
         for first in (0..keys).step_by(PAGE as usize) {
-            let (key, range_end, limit) = (key("pods/", first), prefix_end("pods/"), PAGE as i64);
+            let key = key("pods/", first);
+            let range_end = prefix_end("pods/");
+            let limit = PAGE as i64;
             let request = RangeRequest { key, range_end, limit, revision, ..Default::default() };
             let page =
                 RangeResponse::decode(call_raw(&mut client, "/etcdserverpb.KV/Range", request).await?)?;
@@ -118,7 +122,8 @@ pub(super) fn shared_role(subject: &mut Subject<'_>, _: &Settings) -> Result<Sam
         }
         Ok(())
     };
-    let (rss, mut costs) = (subject.probe.rss(), Vec::new());
+    let rss = subject.probe.rss();
+    let mut costs = Vec::new();
     for (role, users) in [("few", 20), ("many", 2_000)] {
         run_calls(async {
             Connection::open(address)
@@ -128,7 +133,8 @@ pub(super) fn shared_role(subject: &mut Subject<'_>, _: &Settings) -> Result<Sam
                 .await?;
             grant(role, 0..500).await?;
             for_each(address, users, 20, async move |connection, number| {
-                let (name, options) = (format!("{role}{number}"), Some(UserAddOptions { no_password: true }));
+                let name = format!("{role}{number}");
+                let options = Some(UserAddOptions { no_password: true });
                 let mut auth = connection.auth();
                 auth.user_add(AuthUserAddRequest { name: name.clone(), options, ..Default::default() })
                     .await?;

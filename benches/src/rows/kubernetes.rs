@@ -115,8 +115,8 @@ impl Cluster {
                     .await?;
             }
             Kind::Event => {
-                let (connection, (count, mut lease)) =
-                    (&connections[Kind::Event as usize], self.events.get());
+                let connection = &connections[Kind::Event as usize];
+                let (count, mut lease) = self.events.get();
                 self.events.set((count + 1, lease));
                 if count % EVENTS_PER_LEASE == 0 {
                     lease = connection
@@ -198,7 +198,8 @@ impl Cluster {
             // Leases are renewed every ten seconds, whatever the period.
             let shorter = if kind == Kind::Lease { 1.0 } else { period.as_secs_f64() / 300.0 };
             let count = (OBJECTS[kind as usize].2 * SHARE * shorter) as u64;
-            let (cluster, connection) = (Rc::clone(self), connection.clone());
+            let cluster = Rc::clone(self);
+            let connection = connection.clone();
             writers.spawn_local(async move {
                 for number in (writer..count.max(50)).step_by(25) {
                     let new = Object { key: Bytes::new(), revision: 0, writes: number % 5 };
@@ -227,7 +228,8 @@ impl Cluster {
                 false => vec![prefix.to_owned()],
             };
             for prefix in prefixes {
-                let (range_end, start_revision) = (prefix_end(&prefix), self.revision.get() + 1);
+                let range_end = prefix_end(&prefix);
+                let start_revision = self.revision.get() + 1;
                 let create = WatchCreateRequest {
                     key: prefix.into(),
                     range_end,
@@ -235,10 +237,8 @@ impl Cluster {
                     ..Default::default()
                 };
                 let create = WatchCreateRequest { prev_kv: true, progress_notify: true, ..create };
-                let (mut stream, cluster) = (
-                    open_with(&connection, Default::default(), [create].into_iter()).await?,
-                    Rc::clone(self),
-                );
+                let mut stream = open_with(&connection, Default::default(), [create].into_iter()).await?;
+                let cluster = Rc::clone(self);
                 tokio::task::spawn_local(async move {
                     // The whole stream moves here, since it must stay open.
                     let stream = &mut stream;
@@ -266,16 +266,19 @@ impl Cluster {
 
     /// Offers the requests for a while, and waits for their events.
     async fn run(self: &Rc<Self>, servers: &[Vec<Connection>], length: Duration) -> Result<Vec<Timed>> {
-        let (cluster, servers) = (Rc::clone(self), Rc::new(servers.to_vec()));
+        let cluster = Rc::clone(self);
+        let servers = Rc::new(servers.to_vec());
         let burst = async move || {
             let mut requests = tokio::task::JoinSet::new();
             for number in 0..BURST {
-                let (cluster, servers) = (Rc::clone(&cluster), Rc::clone(&servers));
+                let cluster = Rc::clone(&cluster);
+                let servers = Rc::clone(&servers);
                 requests.spawn_local(async move { cluster.request(&servers[number % API_SERVERS]).await });
             }
             requests.join_all().await.into_iter().collect()
         };
-        let (start, rate) = (Instant::now(), RATES.iter().map(|(_, rate)| *rate as f64).sum::<f64>() * SHARE);
+        let start = Instant::now();
+        let rate = RATES.iter().map(|(_, rate)| *rate as f64).sum::<f64>() * SHARE;
         let window = Window { start, end: Some(start + length) };
         let timed = offer(window, rate / BURST as f64, Arc::default(), vec![burst]).await?;
         while self.owed.get() != 0 {
@@ -333,10 +336,13 @@ fn secure(server: &mut Server) -> Result<Arc<ClientConfig>> {
 
 /// One period lasts twelve windows, after half a period of warm-up. Its operations are writes, and its latencies those of whole bursts.
 pub(super) fn large_cluster(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
-    let (is_cairn, period, server) = (subject.is_cairn, 12 * settings.window, subject.own_server()?);
+    let is_cairn = subject.is_cairn;
+    let period = 12 * settings.window;
+    let server = subject.own_server()?;
     let tls = secure(server)?;
-    let (probe, leader, addresses) =
-        (server.probe(), server.member(server.leader()?).probe(), server.tls_addresses());
+    let probe = server.probe();
+    let leader = server.member(server.leader()?).probe();
+    let addresses = server.tls_addresses();
     let times = || {
         let serial =
             THREADS.map(|(_, names)| leader.nanos_of_threads(|name| names.contains(&name)).unwrap_or(0));
@@ -367,7 +373,9 @@ pub(super) fn large_cluster(subject: &mut Subject<'_>, settings: &Settings) -> R
             tokio::try_join!(cluster.run(&servers, period), cluster.list_and_compact(&restarting, period))?;
         Ok((before, timed))
     })?;
-    let (after, writes, mut latencies) = (times()?, cluster.writes.get() as f64, histogram());
+    let after = times()?;
+    let writes = cluster.writes.get() as f64;
+    let mut latencies = histogram();
     timed.iter().for_each(|call| latencies.saturating_record(nanos(call.latency)));
     let cpu = after.0 - before.0;
     let mut sample = Sample(

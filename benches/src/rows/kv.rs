@@ -55,7 +55,8 @@ pub(super) fn put(
 ) -> Result<Sample> {
     subject.probe.reset_peak();
     let load = closed_loop(&subject.plan(settings), &subject.probe, clients, async |mut caller: Caller| {
-        let (mut kv, value) = (caller.connection.kv(), value(length));
+        let mut kv = caller.connection.kv();
+        let value = value(length);
         Ok(async move || {
             let key = key("put/", caller.random.below(PUT_KEYS));
             kv.put(PutRequest { key, value: value.clone(), ..Default::default() }).await?;
@@ -99,7 +100,8 @@ where
     let (usage, parts) = measure(plan, &subject.probe, async |shard: Shard<'_>| {
         let calls = calls(&shard).await?;
         let window = shard.ready()?;
-        let (mut operations, mut latencies) = (0, histogram());
+        let mut operations = 0;
+        let mut latencies = histogram();
         for call in offer(window, rate, Arc::new(AtomicBool::new(false)), calls).await? {
             // All calls that were due in the window count. Without the late answers, a stall would not show.
             if window.holds(call.due) {
@@ -124,7 +126,8 @@ pub(super) async fn putters(
         .zip(first..)
         .map(|(connection, seed)| {
             let random = std::cell::RefCell::new(testkit::Random::new(seed));
-            let (kv, value) = (connection.kv(), value(VALUE));
+            let kv = connection.kv();
+            let value = value(VALUE);
             async move || {
                 let key = key("put/", random.borrow_mut().below(PUT_KEYS));
                 kv.clone().put(PutRequest { key, value: value.clone(), ..Default::default() }).await?;
@@ -184,7 +187,8 @@ pub(super) fn read_pages(
             let mut client = caller.connection.raw();
             Ok(async move || {
                 let first = caller.random.below(keys - PAGE);
-                let (key, range_end) = (key(prefix, first), prefix_end(prefix));
+                let key = key(prefix, first);
+                let range_end = prefix_end(prefix);
                 let request = RangeRequest { key, range_end, limit: PAGE as i64, ..Default::default() };
                 let page = call_raw(&mut client, "/etcdserverpb.KV/Range", request).await?;
                 expect(keys_in_range(&page), PAGE as usize)
@@ -218,7 +222,8 @@ pub(super) fn compare_and_put(
 ) -> Result<Sample> {
     subject.probe.reset_peak();
     let load = closed_loop(&subject.plan(settings), &subject.probe, clients, async |caller: Caller| {
-        let (mut kv, value) = (caller.connection.kv(), value(length));
+        let mut kv = caller.connection.kv();
+        let value = value(length);
         let key = key("txn/", caller.index as u64);
         // Each caller has its own key, so the comparison succeeds, except for the first one on a used server. Its
         // failure branch returns the revision.
@@ -258,7 +263,8 @@ pub(super) fn mix(subject: &mut Subject<'_>, settings: &Settings) -> Result<Samp
     subject.probe.reset_peak();
     let load =
         closed_loop(&subject.plan(settings), &subject.probe, settings.many(), async |mut caller: Caller| {
-            let (mut kv, value) = (caller.connection.kv(), value(VALUE));
+            let mut kv = caller.connection.kv();
+            let value = value(VALUE);
             Ok(async move || {
                 let key = key("get/", caller.random.below(GET_KEYS));
                 if caller.random.below(10) == 0 {

@@ -18,7 +18,8 @@ const REST: Duration = Duration::from_secs(60);
 
 /// Lets the members alone.
 pub(super) fn idle(subject: &mut Subject<'_>, _: &Settings) -> Result<Sample> {
-    let (began, before) = (Instant::now(), subject.probe.cpu_seconds());
+    let began = Instant::now();
+    let before = subject.probe.cpu_seconds();
     std::thread::sleep(REST);
     let used = subject.probe.cpu_seconds().zip(before).map(|(now, before)| now - before);
     let mut sample = Sample::default();
@@ -65,7 +66,8 @@ fn with_and_without(
     subject.own_server()?.signal(follower, Signal::CONT)?;
     let mut sample = during?;
     let over = |metric: Metric| Some(sample.get(metric)? / before.get(metric)?);
-    let (speed, slowdown) = (over(Metric::Throughput), over(Metric::P99));
+    let speed = over(Metric::Throughput);
+    let slowdown = over(Metric::P99);
     sample.set(Metric::SpeedRatio, speed);
     sample.set(Metric::P99Before, before.get(Metric::P99));
     let p99 = sample.get(Metric::P99);
@@ -102,7 +104,8 @@ pub(super) fn new_member(subject: &mut Subject<'_>, settings: &Settings) -> Resu
 fn become_voter(server: &mut Server) -> Result<Duration> {
     let begun = Instant::now();
     let address = server.add_learner()?;
-    let (mut installing, mut looked) = (Duration::ZERO, Instant::now());
+    let mut installing = Duration::ZERO;
+    let mut looked = Instant::now();
     for look in 1.. {
         std::thread::sleep(LOOK);
         // It may not serve yet.

@@ -901,8 +901,8 @@ mod tests {
                 let listener = tokio::net::TcpListener::from_std(listener)?;
                 while let Ok((socket, _)) = listener.accept().await {
                     socket.set_nodelay(true)?;
-                    let (socket, service) =
-                        (hyper_util::rt::TokioIo::new(socket), hyper::service::service_fn(respond));
+                    let socket = hyper_util::rt::TokioIo::new(socket);
+                    let service = hyper::service::service_fn(respond);
                     tokio::task::spawn_local(
                         hyper::server::conn::http2::Builder::new(OnThisThread)
                             .serve_connection(socket, service),
@@ -928,7 +928,8 @@ mod tests {
         let plan = Plan { run: Run::ToTheEnd, ..subject.plan(&SETTINGS) };
         let clients = Clients { callers: 7, connections: 3 };
         let load = closed_loop(&plan, &subject.probe, clients, async |caller: Caller| {
-            let (mut kv, mut puts) = (caller.connection.kv(), 0..10);
+            let mut kv = caller.connection.kv();
+            let mut puts = 0..10;
             Ok(async move || match puts.next() {
                 Some(_) => kv.put(PutRequest::default()).await.map(|_| Step::Completed),
                 None => Ok(Step::Finished),

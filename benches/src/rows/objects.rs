@@ -22,7 +22,8 @@ pub(super) const MANY: u64 = 30_000;
 
 /// Text in which 16 of every 64 bytes differ between objects. It compresses about as well as pods do.
 fn object(number: u64) -> (Bytes, Bytes) {
-    let (mut shared, mut own) = (Random::new(u64::MAX), Random::new(number));
+    let mut shared = Random::new(u64::MAX);
+    let mut own = Random::new(number);
     let word = |at| format!("{:016x}", if at % 4 == 0 { own.next_u64() } else { shared.next_u64() });
     (key(PREFIX, number), (0..POD / 16).map(word).collect::<String>().into())
 }

@@ -116,7 +116,8 @@ pub(super) fn p99_of<'a>(puts: impl Iterator<Item = &'a Timed>, from: Instant, t
 
 pub(super) fn lists(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
     subject.fill("list/", 0..settings.sized(LIST_KEYS), LIST_VALUE)?;
-    let (stop, address) = (AtomicBool::new(false), subject.address());
+    let stop = AtomicBool::new(false);
+    let address = subject.address();
     // A separate thread, since to receive 50 MB would delay the puts of a driver thread.
     std::thread::scope(|scope| {
         let lists = scope.spawn(|| {

@@ -95,7 +95,8 @@ pub(super) fn lag(subject: &mut Subject<'_>, settings: &Settings, rate: f64) -> 
     with_tree(subject, |subject, tree| {
         tree.add(None)?;
         tree.add(Some(0))?;
-        let (leader, lowest) = (subject.address(), tree.add(Some(1))?.address());
+        let leader = subject.address();
+        let lowest = tree.add(Some(1))?.address();
         let above = watch::all_keys_at(subject, settings, leader, rate)?;
         let mut below = watch::all_keys_at(subject, settings, lowest, rate)?;
         if above.get(Metric::P99).is_none_or(|p99| p99 > SATURATED) {
@@ -126,7 +127,9 @@ pub(super) fn catch_up(subject: &mut Subject<'_>, settings: &Settings) -> Result
         let values = value(4_000 * POD);
         let missed =
             (0..).zip(values.chunks(POD)).map(|(at, one)| (key("missed/", at), values.slice_ref(one)));
-        let (last, began, mut sample) = (put_all(leader, missed)?, Instant::now(), Sample::default());
+        let last = put_all(leader, missed)?;
+        let began = Instant::now();
+        let mut sample = Sample::default();
         start()?;
         while !revision(late).is_ok_and(|applied| applied >= last) {
             ensure!(began.elapsed() < settings.job_limit(), "it does not catch up");
@@ -142,7 +145,8 @@ pub(super) fn catch_up(subject: &mut Subject<'_>, settings: &Settings) -> Result
             measure(subject.address(), late, &mut || tree.replicas[0].spawn(&tree.program, None))
         });
     }
-    let (leader, server) = (subject.address(), subject.own_server()?);
+    let leader = subject.address();
+    let server = subject.own_server()?;
     let late = server.add_learner()?;
     wait_for("the start of the learner", settings.job_limit(), || Ok(revision(late).is_ok()))?;
     server.kill_member(1);

@@ -30,7 +30,8 @@ pub(super) fn last_key(subject: &mut Subject<'_>, settings: &Settings) -> Result
     run_calls(async {
         let mut kv = Connection::open(subject.address()).await?.kv();
         on_both_sets(subject, settings, async |prefix, keys| {
-            let (range_end, sort_order) = (prefix_end(prefix), SortOrder::Descend.into());
+            let range_end = prefix_end(prefix);
+            let sort_order = SortOrder::Descend.into();
             let last =
                 RangeRequest { key: key(prefix, 0), range_end, sort_order, limit: 1, ..Default::default() };
             let found = kv.range(last).await?.into_inner().kvs.pop();
@@ -92,7 +93,9 @@ async fn on_both_sets(
 ) -> Result<Sample> {
     let mut sample = Sample::default();
     for (prefix, keys) in SETS {
-        let (began, before, mut calls) = (Instant::now(), cpu(subject)?, 0.0);
+        let began = Instant::now();
+        let before = cpu(subject)?;
+        let mut calls = 0.0;
         while began.elapsed() < settings.window {
             call(prefix, keys).await?;
             calls += 1.0;
@@ -105,7 +108,8 @@ async fn on_both_sets(
 }
 
 pub(super) fn put_long_keys(subject: &mut Subject<'_>, _: &Settings) -> Result<Sample> {
-    let (prefix, value) = ("l".repeat(LONG_PREFIX), value(8));
+    let prefix = "l".repeat(LONG_PREFIX);
+    let value = value(8);
     let objects = (0..LONG_KEYS).map(|number| (key(&prefix, number * 7_919 % LONG_KEYS), value.clone()));
     per_long_key(subject, || put_all(subject.address(), objects).map(drop))
 }
@@ -122,7 +126,8 @@ pub(super) fn compact_long_keys(subject: &mut Subject<'_>, settings: &Settings) 
 
 /// Measures `work`, and a compaction after it.
 fn per_long_key(subject: &Subject<'_>, work: impl FnOnce() -> Result<()>) -> Result<Sample> {
-    let (before, mut sample) = (cpu(subject)?, Sample::default());
+    let before = cpu(subject)?;
+    let mut sample = Sample::default();
     work()?;
     flush(subject)?;
     sample.set(Metric::PerCpu, LONG_KEYS as f64 / (cpu(subject)? - before));
@@ -134,14 +139,17 @@ fn per_long_key(subject: &Subject<'_>, work: impl FnOnce() -> Result<()>) -> Res
 pub(super) fn hash(subject: &mut Subject<'_>, settings: &Settings, length: usize) -> Result<Sample> {
     subject.fill("hashed/", 0..settings.sized(200_000_000) / length as u64, length)?;
     flush(subject)?;
-    let (is_done, cores) = (AtomicBool::new(false), std::thread::available_parallelism()?.get());
+    let is_done = AtomicBool::new(false);
+    let cores = std::thread::available_parallelism()?.get();
     std::thread::scope(|scope| {
         for _ in 0..cores {
             scope.spawn(|| while !std::hint::black_box(&is_done).load(Ordering::Relaxed) {});
         }
         let sample = run_calls(async {
             let mut maintenance = Connection::open(subject.address()).await?.maintenance();
-            let (began, mut hashes, mut sample) = (Instant::now(), 0, Sample::default());
+            let began = Instant::now();
+            let mut hashes = 0;
+            let mut sample = Sample::default();
             while began.elapsed() < settings.window {
                 maintenance.hash_kv(HashKvRequest { revision: 0 }).await?;
                 hashes += 1;

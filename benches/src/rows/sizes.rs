@@ -30,7 +30,8 @@ pub(super) fn put_10k(subject: &mut Subject<'_>, settings: &Settings) -> Result<
 /// Puts as fast as the server can, which may be as fast as its disk can.
 fn put_many(subject: &mut Subject<'_>, settings: &Settings, length: usize) -> Result<Sample> {
     let disk = subject.probe.disk_speed();
-    let (began, before) = (Instant::now(), subject.probe.written());
+    let began = Instant::now();
+    let before = subject.probe.written();
     let mut sample = put(subject, settings, settings.many(), length)?;
     let took = began.elapsed().as_secs_f64();
     let written = subject.probe.written().zip(before).map(|(now, before)| (now - before) as f64 / took);
@@ -96,7 +97,9 @@ pub(super) fn compact(subject: &mut Subject<'_>, settings: &Settings) -> Result<
     }
     std::thread::sleep(FLUSHED);
     let probe = &subject.probe;
-    let (began, written, cpu) = (Instant::now(), probe.written(), probe.cpu_seconds());
+    let began = Instant::now();
+    let written = probe.written();
+    let cpu = probe.cpu_seconds();
     subject::compact(subject.address(), revision)?;
     let took = began.elapsed();
     // The server may make its file smaller now.
@@ -145,7 +148,8 @@ pub(super) fn pods(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sam
     subject.probe.reset_peak();
     let mut plan = subject.plan(settings);
     plan.run = crate::engine::Run::For(length);
-    let (rate, address) = (POD_RATE / plan.threads as f64, subject.address());
+    let rate = POD_RATE / plan.threads as f64;
+    let address = subject.address();
     let stop = Arc::new(AtomicBool::new(false));
     let before = Histograms::read(address)?;
     let (upkeep, measured) = std::thread::scope(|scope| {
@@ -164,7 +168,9 @@ pub(super) fn pods(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sam
             let next = std::rc::Rc::new(std::cell::Cell::new(shard.index as u64));
             let step = plan.threads as u64;
             let calls = connect(&shard, CONNECTIONS).await?.into_iter().map(|connection| {
-                let (kv, value, next) = (connection.kv(), value(POD), next.clone());
+                let kv = connection.kv();
+                let value = value(POD);
+                let next = next.clone();
                 async move || {
                     // The connections write all pods in turn.
                     let number = next.replace(next.get() + step) % PODS;
@@ -175,7 +181,8 @@ pub(super) fn pods(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sam
             });
             let calls = calls.collect();
             let window = shard.ready()?;
-            let (mut operations, mut latencies) = (0, histogram());
+            let mut operations = 0;
+            let mut latencies = histogram();
             for call in offer(window, rate, stop.clone(), calls).await? {
                 if window.holds(call.due) {
                     operations += 1;

@@ -121,7 +121,8 @@ impl Subject<'_> {
 
     /// The number of keys with this prefix.
     pub(super) fn count(&self, prefix: &str) -> Result<u64> {
-        let (key, range_end) = (Bytes::copy_from_slice(prefix.as_bytes()), keys::prefix_end(prefix));
+        let key = Bytes::copy_from_slice(prefix.as_bytes());
+        let range_end = keys::prefix_end(prefix);
         run_calls(async {
             let mut kv = Connection::open(self.address()).await?.kv();
             let request = RangeRequest { key, range_end, count_only: true, ..Default::default() };

@@ -40,7 +40,8 @@ pub(super) fn get_beside_puts<const AT: usize>(
     subject: &mut Subject<'_>,
     settings: &Settings,
 ) -> Result<Sample> {
-    let (addresses, probe) = (vec![subject.address()], subject.probe.clone());
+    let addresses = vec![subject.address()];
+    let probe = subject.probe.clone();
     // The gets begin later, after their key is written.
     let window = settings.window + std::time::Duration::from_secs(1);
     let longer = Settings { threads: 1, window, ..settings.clone() };
@@ -75,7 +76,8 @@ pub(super) fn lock(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sam
     let plan = plan(subject, settings, FOLLOWER);
     let load = closed_loop(&plan, &subject.probe, kv::ONE, async |caller: Caller| {
         let lease = caller.connection.lease().lease_grant(lease::GRANT).await?.into_inner().id;
-        let (mut client, mut number) = (caller.connection.raw(), 0);
+        let mut client = caller.connection.raw();
+        let mut number = 0;
         Ok(async move || {
             number += 1;
             let request = LockRequest { name: key("lock/", number), lease };

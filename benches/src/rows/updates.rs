@@ -34,7 +34,8 @@ pub(super) fn at_rate(subject: &mut Subject<'_>, settings: &Settings, rate: f64)
 
 /// Five small updates per second for ten minutes, with a compaction after five.
 pub(super) fn small_cluster(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
-    let (half, address) = (Duration::from_secs(settings.sized(300)), subject.address());
+    let half = Duration::from_secs(settings.sized(300));
+    let address = subject.address();
     let ((), usage, calls) = Updates::prepare(subject, 5.0, 256)?.beside(subject, || {
         std::thread::sleep(half);
         compact(address, revision(address)?)?;

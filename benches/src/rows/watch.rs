@@ -169,7 +169,8 @@ pub(super) fn crowd_at(
     settings: &Settings,
     watched: SocketAddr,
 ) -> Result<Sample> {
-    let (watchers, pace) = (settings.sized(100_000) as usize, Pace::PerSecond(1_000.0));
+    let watchers = settings.sized(100_000) as usize;
+    let pace = Pace::PerSecond(1_000.0);
     let shape =
         Shape { watchers, streams: CONNECTIONS, keys: 1_000, each: Each::OneKey, pace, length: VALUE };
     fan_out_at(subject, settings, shape, Some(watched))
@@ -240,7 +241,8 @@ pub(super) async fn open_with(
     credentials: tonic::metadata::MetadataMap,
     creates: impl ExactSizeIterator<Item = WatchCreateRequest>,
 ) -> Result<Watching> {
-    let (watchers, (send, requests)) = (creates.len(), mpsc::unbounded_channel());
+    let watchers = creates.len();
+    let (send, requests) = mpsc::unbounded_channel();
     for create in creates {
         let _ = send.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
     }
@@ -270,7 +272,8 @@ pub(super) struct Watching {
 /// Receives events until the stream ends, which is an error.
 async fn read(mut stream: Watching, flow: Arc<Flow>, recorder: Rc<RefCell<Recorder>>) -> Result<(), Status> {
     while let Some(answer) = stream.answers.message().await? {
-        let (now, mut events) = (Instant::now(), 0);
+        let now = Instant::now();
+        let mut events = 0;
         let mut recorder = recorder.borrow_mut();
         for value in crate::wire::event_values(&answer) {
             if let Some(put_at) = moment_in(value) {
@@ -294,7 +297,8 @@ async fn write(
     let template = value(shape.length);
     let random = Rc::new(RefCell::new(Random::new(shard.index as u64)));
     let put = move || {
-        let (mut kv, key) = (connection.kv(), key(PREFIX, random.borrow_mut().below(shape.keys)));
+        let mut kv = connection.kv();
+        let key = key(PREFIX, random.borrow_mut().below(shape.keys));
         let value = stamped(&template);
         async move { kv.put(PutRequest { key, value, ..Default::default() }).await.map(drop) }
     };
@@ -309,7 +313,8 @@ async fn write(
         Pace::UnderWay(most) => {
             let mut writers = JoinSet::<Result<(), Status>>::new();
             for _ in shard.share(most) {
-                let (put, flow) = (put.clone(), flow.clone());
+                let put = put.clone();
+                let flow = flow.clone();
                 writers.spawn_local(async move {
                     loop {
                         flow.admit(most as u64).await;

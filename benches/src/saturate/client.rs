@@ -82,8 +82,12 @@ impl BatchClient {
         let mut output = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
         frame(&mut output, SETTINGS, 0, 0, &[&[0, 4][..], &WINDOW.to_be_bytes()].concat());
         frame(&mut output, WINDOW_UPDATE, 0, 0, &WINDOW.to_be_bytes());
-        let (input, bodies) = (vec![0; 4 * FRAME_SIZE], Vec::new());
-        let (filled, open, send_window, unacknowledged) = (0, 0, 65_535, 0);
+        let input = vec![0; 4 * FRAME_SIZE];
+        let bodies = Vec::new();
+        let filled = 0;
+        let open = 0;
+        let send_window = 65_535;
+        let unacknowledged = 0;
         let mut client = BatchClient {
             socket,
             path,

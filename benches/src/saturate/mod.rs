@@ -89,8 +89,8 @@ pub(crate) fn run(task: &Task) -> Result<()> {
             let probe = server.probe();
             let (rate, per_cpu) = measure(load, &addresses, tls.as_ref(), &probe, task.window)
                 .with_context(|| format!("{} against {name}", load.name))?;
-            let (ratio, memory) =
-                (rate / *reference.get_or_insert(rate), probe.peak_rss().unwrap_or(0) / 1_000_000);
+            let ratio = rate / *reference.get_or_insert(rate);
+            let memory = probe.peak_rss().unwrap_or(0) / 1_000_000;
             println!("| `{}` | {name} | {rate:.0} | {per_cpu:.0} | {ratio:.2} | {memory} MB |", load.name);
             if load.method == Method::Put
                 && load.connections == 1
@@ -136,7 +136,8 @@ pub(crate) fn require_tls_with(
     };
     let mut authority = named("authority")?;
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let (authority, key) = (CertifiedIssuer::self_signed(authority, new_key()?)?, new_key()?);
+    let authority = CertifiedIssuer::self_signed(authority, new_key()?)?;
+    let key = new_key()?;
     let certificate = named("benches")?.signed_by(&key, &authority)?;
     let mut flags = vec!["--client-cert-auth".to_owned()];
     for (flag, pem) in [
@@ -199,7 +200,8 @@ fn measure(
         callers.push(Caller { client, own: own.iter().map(|&number| (number, 0)).collect() });
     }
     let mut run = |time: Duration| {
-        let (began, mut calls) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut calls = 0;
         while began.elapsed() < time {
             for Caller { client, own } in &mut callers {
                 calls += client.responses(|response| match load.method {
@@ -262,7 +264,8 @@ fn bare_puts(directory: &Path, window: Duration) -> Result<f64> {
     let (mut socket, _) = listener.accept()?;
     use_core(0)?;
     let server = std::thread::spawn(move || {
-        let (mut request, mut offset) = ([0; 320], 0);
+        let mut request = [0; 320];
+        let mut offset = 0;
         while socket.read_exact(&mut request).is_ok() {
             file.write_all_at(&request, offset as u64)?;
             file.sync_data()?;
@@ -272,7 +275,8 @@ fn bare_puts(directory: &Path, window: Duration) -> Result<f64> {
         std::io::Result::Ok(())
     });
     use_core(1)?;
-    let (began, mut calls) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut calls = 0;
     while began.elapsed() < window {
         client.write_all(&[1; 320])?;
         client.read_exact(&mut [0; 64])?;

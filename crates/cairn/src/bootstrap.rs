@@ -132,7 +132,8 @@ pub(crate) fn of_cluster(config: &Config, found: InitialCluster) -> Result<Boots
 
 /// `--discovery-srv`: reads the members from SRV records.
 fn from_srv(config: &Config, resolver: &Resolver) -> Result<Bootstrap, String> {
-    let (domain, suffix) = (&config.discovery.srv, &config.discovery.srv_name);
+    let domain = &config.discovery.srv;
+    let suffix = &config.discovery.srv_name;
     let advertised: Vec<Advertised> = config.advertise_peer_urls.iter().map(advertised).collect();
     let lookup = discovery::by_srv(resolver, domain, suffix, &config.member.duties.name, &advertised);
     let SrvMembers { members, errors } = wait(lookup)?;

@@ -109,7 +109,8 @@ pub(crate) fn start(options: &Options) -> Result<(), String> {
              seccomp profile allows clone3, which Docker before 20.10.10 does not"
         )
     })?;
-    let (level, format) = (options.level, effective_format(options));
+    let level = options.level;
+    let format = effective_format(options);
     let outputs = open(options, format)?;
     let log = Log { level, format, queue: Queue::start(outputs, QUEUE_BYTES, dropped) };
     if LOG.set(log).is_err() {
@@ -213,7 +214,8 @@ impl<S: Subscriber, F: Fn(String) + 'static> Layer<S> for ToLog<F> {
         if level_of(metadata) < self.level {
             return;
         }
-        let (file, number) = (metadata.file().unwrap_or_default(), metadata.line().unwrap_or_default());
+        let file = metadata.file().unwrap_or_default();
+        let number = metadata.line().unwrap_or_default();
         let mut line = Line::new(self.format, level_of(metadata), SystemTime::now(), file, number);
         event.record(&mut Fields(&mut line));
         (self.sink)(line.end());

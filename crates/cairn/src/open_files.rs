@@ -43,7 +43,8 @@ pub(crate) fn limits(memory: MemoryLimit) -> Result<Limits, String> {
 /// # Errors
 /// As for [`limits`].
 pub(crate) fn for_clients(machine: Machine) -> Result<usize, String> {
-    let (files, reserved) = (machine.files.unwrap_or(usize::MAX), machine.reserved_files());
+    let files = machine.files.unwrap_or(usize::MAX);
+    let reserved = machine.reserved_files();
     match files.saturating_sub(reserved) {
         0 => Err(format!(
             "file descriptor limit of etcd process is too low; please set higher: the limit is {files}, and \

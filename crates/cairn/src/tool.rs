@@ -48,7 +48,8 @@ pub(crate) fn run(root: &'static ctl::Command, line: &[String]) -> Result<String
 
 /// Explains why the server has refused its arguments. If they look like a mistyped command, this suggests a command. Otherwise it calls `as_server`, which prints the server's own reason.
 pub(crate) fn explain_refusal(line: &Line, as_server: impl FnOnce()) {
-    let (is_etcd, line) = (line.program == Program::Etcd, line.arguments());
+    let is_etcd = line.program == Program::Etcd;
+    let line = line.arguments();
     let Some(word) = unknown_word(line) else { return as_server() };
     let meant = meant(if is_etcd { &OWN } else { &CAIRN }, word);
     let is_command = meant.is_some() || word == line[0] && word.starts_with(char::is_alphabetic);

@@ -136,7 +136,8 @@ fn issue(dir: &Path, peer_port: PeerPort) {
     for (side, issuer) in [("clients", &clients), ("peers", other.as_ref().unwrap_or(&clients))] {
         fs::write(dir.join(format!("{side}.crt")), issuer.pem()).unwrap();
         for (name, is_server, has_host) in HOLDERS {
-            let (mut params, key) = (named(name, &["127.0.0.1".to_owned()][..has_host.into()]), key());
+            let mut params = named(name, &["127.0.0.1".to_owned()][..has_host.into()]);
+            let key = key();
             params.extended_key_usages = [ClientAuth, ServerAuth][..=is_server.into()].to_vec();
             let file = dir.join(format!("{side}-{name}"));
             fs::write(file.with_extension("crt"), params.signed_by(&key, issuer).unwrap().pem()).unwrap();
@@ -157,7 +158,8 @@ struct Cluster {
 
 impl Cluster {
     fn start(setup: Setup, flags: &[&str]) -> Cluster {
-        let (dir, ports) = (tempfile::tempdir().unwrap(), [(); 3].map(|()| Port::reserve().unwrap()));
+        let dir = tempfile::tempdir().unwrap();
+        let ports = [(); 3].map(|()| Port::reserve().unwrap());
         issue(dir.path(), setup.peer_port);
         let mut cluster = Cluster { setup, dir, ports, process: None, token: String::new() };
         cluster.restart(setup.secret, flags);
@@ -170,7 +172,8 @@ impl Cluster {
 
     fn restart(&mut self, secret: &str, extra: &[&str]) {
         self.process = None;
-        let (peer, dir) = (self.url(Kind::Peer), self.dir.path());
+        let peer = self.url(Kind::Peer);
+        let dir = self.dir.path();
         let mut flags =
             member_flags("m1", &dir.join("m1"), &self.url(Kind::Client), &peer, &format!("m1={peer}"));
         flags.push(format!("--listen-metrics-urls={}", self.url(Kind::Metrics)));
@@ -230,8 +233,9 @@ impl Cluster {
             versions: tls::Versions { min: tls::Version::Tls12, max: tls::Version::Tls12 },
             ..Default::default()
         };
-        let (tls, secret, url) =
-            (tls::Client::new(settings).unwrap(), Secret::parse(caller.secret).ok(), self.url(kind));
+        let tls = tls::Client::new(settings).unwrap();
+        let secret = Secret::parse(caller.secret).ok();
+        let url = self.url(kind);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let token = self.token.clone();
         move |path, body| {
@@ -290,15 +294,16 @@ impl Cluster {
         std::thread::scope(|scope| {
             for kind in [Kind::Client, Kind::Metrics, Kind::Peer] {
                 for caller in self.callers(kind) {
-                    let (send, setup) = (self.client(kind, caller), self.setup);
+                    let send = self.client(kind, caller);
+                    let setup = self.setup;
                     let paths = Route::ALL
                         .iter()
                         .filter(move |route| route.is_at(kind))
                         .flat_map(|route| route.paths());
                     scope.spawn(move || {
                         for path in paths {
-                            let ((outcome, response), expected) =
-                                (call(&send, path), expected(kind, path, setup, caller));
+                            let (outcome, response) = call(&send, path);
+                            let expected = expected(kind, path, setup, caller);
                             assert_eq!(outcome, expected, "{kind:?} {path} {setup:?} {caller:?}: {response}");
                         }
                     });

@@ -40,7 +40,8 @@ impl Page {
         let list = self.section("Files").split("```").nth(1).unwrap();
         let words =
             list.lines().skip(1).filter(|line| !line.starts_with('#')).flat_map(str::split_whitespace);
-        let (mut files, mut name) = (BTreeSet::new(), "");
+        let mut files = BTreeSet::new();
+        let mut name = "";
         for word in words {
             match word.strip_suffix(':') {
                 Some(next) => name = next,

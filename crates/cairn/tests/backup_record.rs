@@ -186,7 +186,8 @@ fn a_failover_with_unreadable_backups_needs_the_flag_to_ignore_them() {
 
 #[test]
 fn a_copy_writes_only_to_another_location_than_its_source() {
-    let (production, staging) = (Location::new(), Location::new());
+    let production = Location::new();
+    let staging = Location::new();
     let ([member], _running) = founded(&format!("{SECRET} $0 $@ {}", production.flag()));
     back_up(&[&member]);
     let (copy, line, running) = standby("copy", &member, &production.flag());
@@ -202,7 +203,8 @@ fn a_copy_writes_only_to_another_location_than_its_source() {
 
 #[test]
 fn a_cluster_restored_to_before_its_encryption_needs_a_key_or_none_also_at_another_url() {
-    let (production, staging) = (Location::new(), Location::new());
+    let production = Location::new();
+    let staging = Location::new();
     let plain = format!("$0 $@ {}", production.flag());
     let ([member], running) = founded(&plain);
     back_up(&[&member]);

@@ -135,8 +135,8 @@ fn a_backup_url_is_logged_without_secrets_and_a_comment_gets_a_warning() {
         ("s3://b?secret_access_key=hidden", "AWS_SECRET_ACCESS_KEY"),
     ] {
         for is_flag in [true, false] {
-            let (dir, mut command) =
-                (tempfile::tempdir().unwrap(), Command::new(env!("CARGO_BIN_EXE_cairn")));
+            let dir = tempfile::tempdir().unwrap();
+            let mut command = Command::new(env!("CARGO_BIN_EXE_cairn"));
             let urls = ["listen-client", "advertise-client", "listen-peer"];
             command
                 .env_clear()
@@ -170,7 +170,8 @@ fn a_command_warns_of_an_ignored_setting_and_continues() {
 
 #[test]
 fn get_prints_the_exact_bytes_of_a_value() {
-    let (backups, get) = (Backups::new(), ["backup", "get", "greeting", "--at=3"]);
+    let backups = Backups::new();
+    let get = ["backup", "get", "greeting", "--at=3"];
     assert_eq!(backups.printed(&[&get[..], &["--raw"]].concat()), b"\xff\x00binary");
     let json: Value =
         serde_json::from_slice(&backups.printed(&[&get[..], &["-w", "json"]].concat())).unwrap();

@@ -309,7 +309,8 @@ fn a_service_manager_is_notified_of_start_and_stop() {
 #[ignore = "needs time"]
 fn a_member_without_a_quorum_does_not_report_that_it_is_ready() {
     let directory = tempfile::tempdir().unwrap();
-    let (log, socket) = (directory.path().join("log"), directory.path().join("client").display().to_string());
+    let log = directory.path().join("log");
+    let socket = directory.path().join("client").display().to_string();
     let url = format!("unix://{socket}");
     let process = Command::new(env!("CARGO_BIN_EXE_cairn"))
         .arg("--data-dir")
@@ -361,7 +362,8 @@ async fn metrics(path: &str, tls: Option<&tls::Client>) -> String {
 fn metrics_are_served_at_sockets_with_and_without_tls() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
-    let (plain, secure) = (path("plain"), path("secure"));
+    let plain = path("plain");
+    let secure = path("secure");
     let urls = format!("unix://{plain},unixs://{secure},unix://{plain},http://127.0.0.1:0");
     let environment = [("ETCD_LISTEN_METRICS_URLS", urls.as_str())];
     let log = path("log");
@@ -471,7 +473,8 @@ fn memory_is_locked_if_permitted() {
     let kib = |name: &str| -> u64 {
         status_of(&member.process.id().to_string(), name).split(' ').next().unwrap().parse().unwrap()
     };
-    let (locked, resident) = (kib("VmLck"), kib("VmRSS"));
+    let locked = kib("VmLck");
+    let resident = kib("VmRSS");
     assert!(locked >= resident / 2, "{locked} KiB of {resident} KiB");
     // Pages are locked when they are first used, so most of what is only mapped stays out of memory.
     assert!(resident < locked / 2, "{resident} KiB of {locked} KiB");

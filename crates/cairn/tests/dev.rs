@@ -260,8 +260,8 @@ fn members_listen_from_the_given_port_on_and_a_port_in_use_is_named() {
 fn a_killed_leader_is_replaced_and_returns_with_all_writes() {
     let cluster = start(3);
     let status = cluster.kill("leader").unwrap();
-    let (old, new) =
-        (endpoint(&status, &status.affected[0]), endpoint(&status, status.leader.as_ref().unwrap()));
+    let old = endpoint(&status, &status.affected[0]);
+    let new = endpoint(&status, status.leader.as_ref().unwrap());
     assert_eq!(connect(old).unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
     assert_eq!(put(new)["header"]["revision"], "2");
     assert_eq!(cluster.restart().unwrap().affected, status.affected);
@@ -287,8 +287,8 @@ fn a_killed_leader_is_replaced_and_returns_with_all_writes() {
 fn a_paused_member_responds_only_after_it_is_resumed() {
     let cluster = start(3);
     let status = cluster.pause("leader").unwrap();
-    let (old, new) =
-        (endpoint(&status, &status.affected[0]), endpoint(&status, status.leader.as_ref().unwrap()));
+    let old = endpoint(&status, &status.affected[0]);
+    let new = endpoint(&status, status.leader.as_ref().unwrap());
     let waiting = send(old, "GET /version", "", "");
     assert_eq!(put(new)["header"]["revision"], "2");
     waiting.set_nonblocking(true).unwrap();
@@ -304,8 +304,8 @@ fn a_partitioned_member_has_no_leader_and_stale_data_until_it_is_healed() {
     let cluster = start(3);
     for role in ["leader", "follower"] {
         let status = cluster.partition(role).unwrap();
-        let (isolated, leader) =
-            (endpoint(&status, &status.affected[0]), endpoint(&status, status.leader.as_ref().unwrap()));
+        let isolated = endpoint(&status, &status.affected[0]);
+        let leader = endpoint(&status, status.leader.as_ref().unwrap());
         assert!(!has_leader(isolated), "{role}");
         let before = local_version(isolated);
         assert!(put(leader)["header"].is_object());
@@ -406,7 +406,8 @@ fn subcommands_send_the_controls() {
 #[test]
 fn a_normal_server_has_no_controls() {
     let directory = tempfile::tempdir().unwrap();
-    let (client, peer) = (Port::reserve().unwrap(), Port::reserve().unwrap());
+    let client = Port::reserve().unwrap();
+    let peer = Port::reserve().unwrap();
     let flags =
         member_flags("m1", directory.path(), &client.url(), &peer.url(), &format!("m1={}", peer.url()));
     let server = Process::spawn(Path::new(CAIRN), &flags, &[]).unwrap();
@@ -425,7 +426,8 @@ fn a_normal_server_has_no_controls() {
 
 #[test]
 fn the_binary_starts_with_the_flags_of_envtest() {
-    let (directory, port) = (tempfile::tempdir().unwrap(), Port::reserve().unwrap());
+    let directory = tempfile::tempdir().unwrap();
+    let port = Port::reserve().unwrap();
     let flags = [
         "--listen-peer-urls=http://localhost:0".to_owned(),
         format!("--data-dir={}", directory.path().display()),

@@ -49,7 +49,8 @@ fn timeline_after(text: &str, words: &str) -> String {
 }
 
 fn restore(machine: &Machine, url: &str) -> String {
-    let (name, peer) = (&machine.member.name, machine.member.advertised());
+    let name = &machine.member.name;
+    let peer = machine.member.advertised();
     machine.cairn(&format!(
         "restore {url} --name={name} --initial-cluster={name}={peer} --initial-advertise-peer-urls={peer}"
     ))
@@ -57,7 +58,8 @@ fn restore(machine: &Machine, url: &str) -> String {
 
 #[test]
 fn a_member_waits_until_its_backups_are_restored_or_retired() {
-    let (machine, (_dir, url, line)) = (Machine::new("a"), folder());
+    let machine = Machine::new("a");
+    let (_dir, url, line) = folder();
     run_and_lose(&machine, &line, "kept");
     let running = waiting(&machine, &line);
     let status = machine.cairn("status");
@@ -93,7 +95,8 @@ fn a_first_start_waits_until_it_can_read_the_backups_and_creates_a_missing_direc
 
 #[test]
 fn a_late_initial_member_joins_once_the_others_run() {
-    let (mut machines, (_dir, _, line)) = (["a", "b", "c"].map(Machine::new), folder());
+    let mut machines = ["a", "b", "c"].map(Machine::new);
+    let (_dir, _, line) = folder();
     Member::form_cluster(machines.iter_mut().map(|machine| &mut machine.member));
     let [a, b, late] = &machines;
     let running = [a, b].map(|machine| machine.spawn(CAIRN, &line));
@@ -106,7 +109,8 @@ fn a_late_initial_member_joins_once_the_others_run() {
 
 #[test]
 fn join_waits_for_own_backups_under_another_id_only() {
-    let ([mut a, mut b, neighbour], (_dir, url, line)) = (["a", "b", "c"].map(Machine::new), folder());
+    let [mut a, mut b, neighbour] = ["a", "b", "c"].map(Machine::new);
+    let (_dir, url, line) = folder();
     run_and_lose(&a, &line, "kept");
     [a.member.initial_cluster, b.member.initial_cluster] = Default::default();
     let join = format!("{line} --join={},{} --cluster-size=2", a.member.advertised(), b.member.advertised());
@@ -120,7 +124,8 @@ fn join_waits_for_own_backups_under_another_id_only() {
 
 #[test]
 fn backups_found_after_an_empty_start_are_critical_and_need_timeline() {
-    let (machine, (_dir, url, line)) = (Machine::new("a"), folder());
+    let machine = Machine::new("a");
+    let (_dir, url, line) = folder();
     run_and_lose(&machine, &line, "kept");
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let running = machine.start(&format!(

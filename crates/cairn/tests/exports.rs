@@ -23,7 +23,8 @@ const EXPORT: &str = "migrate export --in-place --data-dir=data";
 #[test]
 #[ignore = "needs etcd"]
 fn kept_history_is_compacted_for_one_member_and_on_request_for_several() {
-    let (alone, pair) = (with_kept_history::<1>(), with_kept_history::<2>());
+    let alone = with_kept_history::<1>();
+    let pair = with_kept_history::<2>();
     assert!(alone[0].cairn(EXPORT).starts_with("Converted"));
     for machine in &pair {
         let refusal = machine.cairn(EXPORT);

@@ -112,7 +112,8 @@ fn replicas_serve_during_an_outage_and_not_after_a_restore_of_their_source() {
     member.put("mistake");
     let upper = replica("upper", &member);
     let lower = replica("lower", &upper);
-    let (upper_running, _lower_running) = (upper.start(LINE), lower.start(LINE));
+    let upper_running = upper.start(LINE);
+    let _lower_running = lower.start(LINE);
     let watch = format!("$0 ctl watch key --rev=1 --endpoints={} >&2", lower.member.client.url());
     let watching = lower.spawn(CAIRN, &watch);
     wait_until("the watch has begun", || watching.log().concat().contains("mistake"));

@@ -42,7 +42,8 @@ pub(crate) fn member(directory: &Path, before: &[&str]) -> Command {
 /// Starts a member and waits until it serves.
 pub(crate) fn serving(command: &mut Command) -> Running {
     let mut running = Running(command.spawn().unwrap());
-    let (mut log, mut lines) = (BufReader::new(running.0.stderr.as_mut().unwrap()), String::new());
+    let mut log = BufReader::new(running.0.stderr.as_mut().unwrap());
+    let mut lines = String::new();
     while !lines.contains("ready to serve client requests") {
         assert_ne!(log.read_line(&mut lines).unwrap(), 0, "{lines}");
     }

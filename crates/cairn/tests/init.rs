@@ -95,8 +95,8 @@ fn edits_survive_and_a_new_machine_gets_the_shared_ones() {
 #[test]
 fn the_alerts_link_to_the_chosen_page_and_no_member_notices() {
     let operator = Operator::after("cairn init a");
-    let (settings, installed) =
-        (operator.read("a/cairn.env"), "file:///usr/share/doc/cairn/docs/monitoring.md");
+    let settings = operator.read("a/cairn.env");
+    let installed = "file:///usr/share/doc/cairn/docs/monitoring.md";
     for (line, base) in [
         ("true", installed),
         ("cairn init --runbook-url https://wiki.invalid/a.html", "https://wiki.invalid/a.html"),
@@ -168,7 +168,8 @@ fn a_wrong_line_is_named_and_nothing_is_written() {
             ("AWS_KEY: hidden", "NAME=VALUE"),
         ] {
             fs::write(operator.path(name), format!("{good}{line}\n")).unwrap();
-            let (before, error) = (files(), operator.run("cairn init").unwrap_err());
+            let before = files();
+            let error = operator.run("cairn init").unwrap_err();
             let place = format!("{name}, line {}: ", good.lines().count() + 1);
             assert!(error.contains(&place) && error.contains(reason) && !error.contains("hidden"), "{error}");
             assert_eq!(files(), before);

@@ -22,7 +22,8 @@ fn cairn(dir: &Path, endpoint: &str, line: &str) -> Command {
 fn no_command_waits_for_ever_at_a_dead_or_frozen_member() {
     let lines = "snapshot save f,lock a,elect a b,elect -l a,user list,user add a:b,role list,lease list,\
                  lease timetolive 1,lease keep-alive 1,txn,check perf,make-mirror 127.0.0.1:1";
-    let (dir, dead) = (tempfile::tempdir().unwrap(), Port::reserve().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let dead = Port::reserve().unwrap();
     let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut running = Vec::new();
     for address in [dead.address(), frozen.local_addr().unwrap()].map(|address| address.to_string()) {
@@ -43,8 +44,10 @@ fn no_command_waits_for_ever_at_a_dead_or_frozen_member() {
 
 #[test]
 fn a_ca_may_come_from_a_pipe() {
-    let (dir, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (client, peer) = (Port::reserve().unwrap(), Port::reserve().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let data = tempfile::tempdir().unwrap();
+    let client = Port::reserve().unwrap();
+    let peer = Port::reserve().unwrap();
     let flags = member_flags("m1", data.path(), &client.url(), &peer.url(), &format!("m1={}", peer.url()));
     let _member = Process::spawn(Path::new(CAIRN), &flags, &[]).unwrap();
     let command = |line| cairn(dir.path(), &client.url(), line);
@@ -59,8 +62,10 @@ fn a_ca_may_come_from_a_pipe() {
 
 #[test]
 fn a_snapshot_waits_for_a_starting_member_and_goes_into_a_pipe_without_standard_error() {
-    let (dir, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (client, peer) = (Port::reserve().unwrap(), Port::reserve().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let data = tempfile::tempdir().unwrap();
+    let client = Port::reserve().unwrap();
+    let peer = Port::reserve().unwrap();
     let start = |line| cairn(dir.path(), &client.url(), line).spawn().unwrap();
     // etcdctl ignores this timeout.
     let etcdctl = start("ctl user list --command-timeout=1ms");

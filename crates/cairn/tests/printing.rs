@@ -28,7 +28,8 @@ fn names(line: &str, name: &str) -> bool {
 
 #[test]
 fn no_other_crate_prints_directly_or_has_its_own_escape_sequences_or_quoting() {
-    let (mut files, mut found) = (Vec::new(), Vec::new());
+    let mut files = Vec::new();
+    let mut found = Vec::new();
     sources(Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap(), &mut files);
     assert!(files.len() > 500, "only {} files were found", files.len());
     for file in files {

@@ -354,7 +354,8 @@ fn today() -> Release {
 
 #[test]
 fn settings_of_earlier_releases_are_accepted() {
-    let (recorded, today) = (recorded(), today());
+    let recorded = recorded();
+    let today = today();
     for kind in ["flag", "env", "key"] {
         let settings = of_kind(&recorded, kind);
         assert!(settings.len() > 50, "{kind}");
@@ -379,7 +380,8 @@ fn settings_of_earlier_releases_are_accepted() {
 
 #[test]
 fn command_lines_end_as_in_earlier_releases() {
-    let (recorded, today) = (recorded(), today());
+    let recorded = recorded();
+    let today = today();
     for line in of_kind(&recorded, "exit") {
         let (code, line) = line.split_once(' ').unwrap();
         assert_eq!(today.exit_code(line).map(|code| code.to_string()).as_deref(), Some(code), "cairn {line}");

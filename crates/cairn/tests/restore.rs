@@ -26,7 +26,8 @@ use crate::hosts::{command, member, refusal, serving};
 /// The database of a member of another cluster: two keys, a deleted one, a lease, an alarm and users.
 fn body() -> Vec<u8> {
     let record = |key: &str, create: i64, at: i64, version: i64, lease: i64| {
-        let (key, value) = (key.to_owned().into(), format!("v{at}").into());
+        let key = key.to_owned().into();
+        let value = format!("v{at}").into();
         KeyValue { key, value, create_revision: create, mod_revision: at, version, lease }.encode_to_vec()
     };
     let alarm = AlarmMember { member_id: 9, alarm: AlarmType::Nospace.into() };
@@ -241,7 +242,8 @@ fn killed(backup: &Backup, wal_dir: &Path, more: u64) -> PathBuf {
     let snapshots = backup.path("etcd").join("member").join("snap");
     fs::create_dir_all(&snapshots).unwrap();
     fs::write(snapshots.join("db"), body()).unwrap();
-    let (index, term) = (Index(1_000), Term(44));
+    let index = Index(1_000);
+    let term = Term(44);
     let meta = SnapshotMeta { index, term, conf_state: raft::ConfState::default() };
     let state = raft::HardState { term, vote: None, commit: index };
     let mut log =
@@ -606,7 +608,8 @@ fn a_restore_tolerates_files_named_like_its_working_directories() {
                 }
                 own.push(file);
             }
-            let (snapshot, wal_dir) = (backup.path("copy.redb"), Some(backup.path("wal")));
+            let snapshot = backup.path("copy.redb");
+            let wal_dir = Some(backup.path("wal"));
             run(&Restore { snapshot, wal_dir, ..backup.to("data") }).unwrap();
             assert!(own.iter().all(|file| file.symlink_metadata().is_ok()), "{kind} at {names:?}");
             assert!(!names.iter().any(|name| backup.path(&format!("{name}-cairn")).exists()), "{kind}");

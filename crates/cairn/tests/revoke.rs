@@ -38,10 +38,13 @@ fn the_lists_have_exactly_what_a_name_had_when_it_was_revoked() {
     ];
     let operator = Operator::after(&format!("cairn init a b; cairn {}", LINES[0]));
     let current = || FILES.map(|(name, file)| (name, file == "b/peer", operator.serial(file)));
-    let (mut seen, mut revoked, mut random) = (BTreeSet::from(current()), BTreeSet::new(), 1_u64);
+    let mut seen = BTreeSet::from(current());
+    let mut revoked = BTreeSet::new();
+    let mut random = 1_u64;
     for _ in 0..30 {
         random = random * 48271 % 0x7fff_ffff;
-        let (line, before) = (LINES[random as usize % LINES.len()], current());
+        let line = LINES[random as usize % LINES.len()];
+        let before = current();
         assert!(!operator.run(&format!("cairn {line}")).unwrap().contains(GAP));
         revoked.extend(seen.iter().filter(|(name, ..)| line == format!("cert revoke {name}")).cloned());
         for (old, new) in before.iter().zip(current()) {

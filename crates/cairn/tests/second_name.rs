@@ -216,7 +216,8 @@ fn a_defragmentation_leaves_no_name_of_the_old_file() {
 
 #[test]
 fn the_name_follows_a_snapshot_from_the_leader() {
-    let (leader, mut joiner) = (stopped("$0 $@"), Machine::new("b"));
+    let leader = stopped("$0 $@");
+    let mut joiner = Machine::new("b");
     // The log of a restored member lacks its state.
     restore(&leader, "snapshot restore saved.db");
     let _leader = leader.start("$0 $@ --auto-promote --auto-replace");

@@ -113,7 +113,8 @@ fn a_misread_line_is_refused_with_the_flags_that_open_its_member() {
         ("--data-dir=./etcd", "--wal-dir='my log'", "a.etcd", "etcd"),
         ("--wal-dir=$PWD/cairn/", "", "a.etcd/member/wal", "cairn"),
     ] {
-        let (machine, line) = (Machine::new("a"), format!("$0 {first} {rest} $@"));
+        let machine = Machine::new("a");
+        let line = format!("$0 {first} {rest} $@");
         machine.create(&format!("$0 {rest} $@"), "kept");
         fs::remove_file(machine.path(MARK)).unwrap();
         let flags = machine.advised_flags(&line);
@@ -167,7 +168,8 @@ fn a_marked_member_is_not_matched_by_other_settings() {
 
 #[test]
 fn only_a_first_start_in_the_named_directory_or_a_restore_marks_it() {
-    let (machine, misread) = (Machine::new("a"), "$0 --data-dir=./etcd $@");
+    let machine = Machine::new("a");
+    let misread = "$0 --data-dir=./etcd $@";
     machine.create_unmarked("kept");
     let running = machine.start("$0 $@");
     machine.cairn("snapshot save saved.db");
@@ -209,7 +211,8 @@ fn the_refusal_of_an_invalid_line_also_has_the_flags_of_its_member() {
 
 #[test]
 fn two_members_are_refused_but_not_a_link_or_the_remains_of_a_failed_start() {
-    let (machine, line) = (Machine::new("a"), "$0 --data-dir=./etcd $@");
+    let machine = Machine::new("a");
+    let line = "$0 --data-dir=./etcd $@";
     machine.spawn(CAIRN, "$0 $@ --initial-cluster-state=existing").refusal().unwrap();
     assert!(machine.path("a.etcd/member/cairn.redb").exists());
     machine.create(line, "named");
@@ -383,7 +386,8 @@ fn machines_of_an_existing_cluster_wait_until_one_has_its_data() {
 
 #[test]
 fn a_failed_start_elsewhere_does_not_own_the_separate_wal_of_a_member() {
-    let (machine, line) = (Machine::new("a"), "$0 --data-dir=./etcd --wal-dir=log $@");
+    let machine = Machine::new("a");
+    let line = "$0 --data-dir=./etcd --wal-dir=log $@";
     machine.spawn(CAIRN, "$0 $@ --initial-cluster-state=existing").refusal().unwrap();
     machine.create(line, "named");
     assert_eq!(machine.serves(line), ("named".into(), false));

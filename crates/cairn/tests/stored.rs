@@ -126,7 +126,8 @@ fn run(folder: &Path, case: &str, steps: &str, reports: &[Value]) {
 
 /// The URLs in the stored data are Unix sockets in the working directory.
 fn serve(folder: &Path, name: &str, directory: &str, flags: &[&str]) -> Process {
-    let (client, peer) = (format!("unix://{name}.client"), format!("unix://{name}.peer"));
+    let client = format!("unix://{name}.client");
+    let peer = format!("unix://{name}.peer");
     let mut arguments =
         testkit::member_flags(name, Path::new(directory), &client, &peer, &format!("{name}={peer}"));
     if flags.iter().any(|flag| flag.starts_with("--join=")) {

@@ -9,7 +9,8 @@ use crate::starts::{CAIRN, Machine};
 fn a_supervised_directory_is_converted_only_after_a_marker_or_an_export() {
     for (data, name) in [("var/etcd/data/new.etcd", "Gardener"), ("rke2/server/db/etcd", "RKE2")] {
         let machine = Machine::new("a");
-        let (line, member) = (format!("$0 $@ --data-dir={data}"), machine.path(data).join("member"));
+        let line = format!("$0 $@ --data-dir={data}");
+        let member = machine.path(data).join("member");
         let run = |command: &str| machine.cairn(&format!("migrate {command} --data-dir {data}"));
         let assert_serves = || {
             let _running = machine.start(&line);

@@ -155,7 +155,8 @@ fn a_forced_copy_raises_its_revision_only_as_the_real_member() {
     running.remove(0);
     b.put("elsewhere");
     let look = Machine::new("look");
-    let (client, peer) = (look.member.client.url(), look.member.advertised());
+    let client = look.member.client.url();
+    let peer = look.member.advertised();
     let line = format!(
         "$0 --data-dir={} {FORCED} --listen-peer-urls={peer} --listen-client-urls={client} \
          --advertise-client-urls={client}",
@@ -196,7 +197,8 @@ fn an_old_copy_keeps_its_history<const N: usize>() {
     for part in ["its cluster has a leader", "--listen-peer-urls=", "--force-new-cluster-drop-writes"] {
         assert!(log.contains(part), "{part}: {log}");
     }
-    let (client, peer) = (copy.member.client.url(), copy.member.advertised());
+    let client = copy.member.client.url();
+    let peer = copy.member.advertised();
     let _looking = copy.start(&format!(
         "$0 --data-dir=m0.etcd {FORCED} --listen-peer-urls={peer} --listen-client-urls={client} \
          --advertise-client-urls={client}"

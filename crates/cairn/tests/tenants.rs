@@ -51,7 +51,8 @@ impl Desk {
     }
 
     fn call(&self, path: &str, request: &Value) -> Value {
-        let (mut stream, body) = (TcpStream::connect(self.address()).unwrap(), request.to_string());
+        let mut stream = TcpStream::connect(self.address()).unwrap();
+        let body = request.to_string();
         let head = format!("POST /v3/{path} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {}", body.len());
         stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
         let mut response = String::new();
@@ -76,7 +77,8 @@ impl Desk {
         let front = listener.local_addr().unwrap();
         let ask = |path: &str, field: &str| self.call(path, &json!({}))[field].clone();
         let version = || [ask("auth/status", "authRevision"), ask("inspect/overview", "tenants")];
-        let (states, (end, ended)) = (Mutex::new(vec![version()]), mpsc::channel());
+        let states = Mutex::new(vec![version()]);
+        let (end, ended) = mpsc::channel();
         let is_due = || {
             let mut states = states.lock().unwrap();
             states.push(version());
@@ -88,12 +90,16 @@ impl Desk {
         let mut stdout = child.stdout.take().unwrap();
         let is_over = AtomicBool::new(false);
         std::thread::scope(|scope| {
-            let (end, is_due, is_over) = (&end, &is_due, &is_over);
+            let end = &end;
+            let is_due = &is_due;
+            let is_over = &is_over;
             scope.spawn(move || std::io::copy(&mut stdout, &mut std::io::sink()).map(|_| end.send(false)));
             scope.spawn(move || {
                 for near in listener.incoming().take_while(|_| !is_over.load(SeqCst)) {
-                    let (mut near, mut far) = (near.unwrap(), TcpStream::connect(self.address()).unwrap());
-                    let (mut from, mut to) = (near.try_clone().unwrap(), far.try_clone().unwrap());
+                    let mut near = near.unwrap();
+                    let mut far = TcpStream::connect(self.address()).unwrap();
+                    let mut from = near.try_clone().unwrap();
+                    let mut to = far.try_clone().unwrap();
                     scope.spawn(move || (std::io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)));
                     scope.spawn(move || {
                         let mut bytes = [0; 1 << 16];
@@ -131,7 +137,8 @@ fn a_command_that_is_killed_after_any_write_and_repeated_ends_as_an_uninterrupte
     let whole = Desk::after(&[reader[0], reader[1], line]);
     let role = whole.ok("role get tenant-shop");
     assert_eq!(role.matches("(prefix /new/)").count(), 1, "the role must stay read-only: {role}");
-    let (expected, writes) = (whole.state(), 9);
+    let expected = whole.state();
+    let writes = 9;
     for last in 1..=writes + 1 {
         let desk = Desk::after(&reader);
         assert_eq!(desk.interrupt(line, last), last <= writes, "write {last}");
@@ -196,7 +203,8 @@ fn another_overlap_is_refused_with_a_step_that_helps_and_changes_nothing() {
         // Without a user, a tenant exposes nothing.
         "tenant set short --prefix job --quota 1MiB",
     ]);
-    let (before, line) = (desk.state(), "tenant set shop --prefix app2 --quota 1MiB --user bob");
+    let before = desk.state();
+    let line = "tenant set shop --prefix app2 --quota 1MiB --user bob";
     let refusal = desk.refusal(line);
     assert!(desk.refusal("tenant set short --user bob").ends_with("; use --prefix job/\n"));
     let direct = desk.call("inspect/tenant", &json!({ "name": "short", "user": "bob" }));

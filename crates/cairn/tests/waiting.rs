@@ -57,7 +57,8 @@ fn assert_waits(address: SocketAddr, protocols: Option<&'static [&'static str]>,
 #[test]
 fn every_port_responds_whatever_the_process_waits_for() {
     let absent = Machine::new("absent").member;
-    let (peer, client) = (absent.advertised(), absent.client.address());
+    let peer = absent.advertised();
+    let client = absent.client.address();
     for (flags, reason) in [
         (format!("--join={peer} --cluster-size=1"), "waiting to create or join"),
         (format!("--join={peer} --cluster-size=1 --initial-cluster-state=existing"), "waiting "),

@@ -118,7 +118,8 @@ fn packages_are_fully_optimised() {
 /// binaries.
 #[test]
 fn the_repository_has_one_package_to_install() {
-    let (top, packages) = (top(), packages());
+    let top = top();
+    let packages = packages();
     let is_binary = |target: &Value| target["kind"] == serde_json::json!(["bin"]);
     let installable: Vec<&str> = packages
         .iter()
@@ -141,7 +142,8 @@ fn the_repository_has_one_package_to_install() {
 fn find_manifests(folder: &Path, found: &mut Vec<String>) {
     for entry in std::fs::read_dir(folder).unwrap() {
         let entry = entry.unwrap();
-        let (name, path) = (entry.file_name().into_string().unwrap(), entry.path());
+        let name = entry.file_name().into_string().unwrap();
+        let path = entry.path();
         if name == "Cargo.toml" {
             found.push(path.to_str().unwrap().to_owned());
         } else if entry.file_type().unwrap().is_dir() && !name.starts_with('.') && name != "target" {

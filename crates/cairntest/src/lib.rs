@@ -249,7 +249,8 @@ pub fn post(url: &str, name: &str, parameters: &[(&str, &str)]) -> Result<String
         "POST /{name}?{query} HTTP/1.1\r\nHost: {address}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
     );
     let exchange = || {
-        let (mut stream, mut response) = (TcpStream::connect(address)?, String::new());
+        let mut stream = TcpStream::connect(address)?;
+        let mut response = String::new();
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(request.as_bytes())?;
         stream.read_to_string(&mut response).map(|_| response)

@@ -24,7 +24,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     // Everything that happens goes through one channel, so that one thread has raft.
     let (inputs, queue) = channel();
-    let (ticks, events) = (inputs.clone(), inputs.clone());
+    let ticks = inputs.clone();
+    let events = inputs.clone();
     let network = Network::start(id, &members[&id], &members, move |event| {
         let _ = events.send(Input::Network(event));
     })?;

@@ -149,7 +149,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut member = Member::start(id, &founders, Path::new(&format!("map-{id}")))?;
 
     let (inputs, queue) = channel();
-    let (ticks, events) = (inputs.clone(), inputs.clone());
+    let ticks = inputs.clone();
+    let events = inputs.clone();
     let network = Network::start(id, &members[&id], &members, move |event| {
         let _ = events.send(Input::Network(event));
     })?;
@@ -164,7 +165,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
     });
 
-    let (mut asked, mut questions) = (BTreeMap::new(), 0);
+    let mut asked = BTreeMap::new();
+    let mut questions = 0;
     for input in queue {
         match input {
             Input::Tick => member.raft.tick(),

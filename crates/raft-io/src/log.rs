@@ -109,7 +109,8 @@ mod tests {
     /// Runs the only member of a cluster until it has applied `commands` more.
     fn run(log: &mut Log, stored: Stored, commands: usize) -> Vec<String> {
         let mut raft = Raft::start(Config::member(NodeId(1)), &[NodeId(1)], stored).unwrap();
-        let (mut texts, mut proposed) = (Vec::new(), false);
+        let mut texts = Vec::new();
+        let mut proposed = false;
         while !proposed || raft.status().applied < raft.status().last {
             raft.tick();
             if raft.takes_proposals() && !proposed {

@@ -153,7 +153,8 @@ impl Network {
     pub fn send(&self, messages: Vec<Message>) {
         let links = lock(&self.shared.links);
         for message in messages {
-            let (to, snapshot) = (message.to, matches!(message.body, Body::Snapshot(_)));
+            let to = message.to;
+            let snapshot = matches!(message.body, Body::Snapshot(_));
             let sent = links.get(&to).is_some_and(|link| link.messages.try_send(message).is_ok());
             if snapshot && !sent {
                 (self.shared.on_event)(Event::Lost { to, snapshot });
@@ -182,13 +183,15 @@ impl Shared {
         }
         let (messages, waiting) = sync_channel(WAITING);
         links.insert(id, Link { address: address.to_owned(), messages });
-        let (shared, address) = (Arc::clone(self), address.to_owned());
+        let shared = Arc::clone(self);
+        let address = address.to_owned();
         thread::spawn(move || shared.send_all(id, &address, &waiting));
     }
 
     /// Sends the queued messages to one member, until that member is removed.
     fn send_all(&self, to: NodeId, address: &str, waiting: &Receiver<Message>) {
-        let (mut connection, mut pause) = (None, PAUSE);
+        let mut connection = None;
+        let mut pause = PAUSE;
         while let Ok(message) = waiting.recv() {
             let snapshot = matches!(message.body, Body::Snapshot(_));
             if connection.is_none() {
@@ -241,7 +244,8 @@ impl Shared {
                 thread::sleep(PAUSE);
                 continue;
             };
-            let (shared, open) = (Arc::clone(self), Arc::clone(&open));
+            let shared = Arc::clone(self);
+            let open = Arc::clone(&open);
             thread::spawn(move || {
                 // A closed connection is normal: its sender opens another one.
                 let _ = shared.receive(stream);

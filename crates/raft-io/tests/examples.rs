@@ -134,7 +134,8 @@ fn free_addresses() -> impl Iterator<Item = String> {
 fn the_map_keeps_everything_when_all_members_are_killed() {
     let mut cluster = Cluster::start("map");
     for round in 0..4 {
-        let (key, value) = (format!("key {round}"), format!("value {round}"));
+        let key = format!("key {round}");
+        let value = format!("value {round}");
         // What another member reads is acknowledged.
         let expected = format!("{key}: {value}");
         let mut known = false;

@@ -58,7 +58,8 @@ pub fn force_new_cluster(me: NodeId, context: &Arc<[u8]>, restored: &mut Restore
     let mut appended = Vec::new();
     if conf_state.is_joint() {
         index = index.next();
-        let (kind, data) = (EntryKind::ConfChangeV2, ConfChangeV2::default().encode().into());
+        let kind = EntryKind::ConfChangeV2;
+        let data = ConfChangeV2::default().encode().into();
         appended.push(Entry { term, index, kind, data });
     }
     let add = (!conf_state.voters.contains(&me)).then_some((ChangeKind::AddNode, me));

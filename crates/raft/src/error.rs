@@ -111,7 +111,8 @@ pub(crate) fn check_config(config: &Config) -> Result<(), Error> {
 
 /// The log's last index and term, if it has no gaps and its terms do not fall.
 pub(crate) fn check_log(entries: &[Entry], begin: Index, begin_term: Term) -> Result<(Index, Term), Error> {
-    let (mut last, mut last_term) = (begin, begin_term);
+    let mut last = begin;
+    let mut last_term = begin_term;
     for entry in entries {
         if entry.index != last.next() {
             return Err(Error::Gap { index: last.next(), found: entry.index });

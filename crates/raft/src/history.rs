@@ -171,7 +171,8 @@ mod tests {
                 }
                 logs.push(log);
             }
-            let (mut own, mut log) = (History::default(), Vec::new());
+            let mut own = History::default();
+            let mut log = Vec::new();
             for _ in 0..60 {
                 let [next, leader] = [(); 2].map(|()| {
                     let whole = &logs[below(logs.len())];

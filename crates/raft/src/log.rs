@@ -252,7 +252,8 @@ impl Log {
     }
 
     fn bounded(&self, from: Index, to: Index, max_bytes: usize) -> Vec<Entry> {
-        let (start, end) = (self.offset(from), self.offset(to) + 1);
+        let start = self.offset(from);
+        let end = self.offset(to) + 1;
         let mut bytes = 0;
         let fitting = self.entries.range(start..end).take_while(|e| {
             let first = bytes == 0;

@@ -51,7 +51,8 @@ pub fn reached_jointly(sides: [&[NodeId]; 2], by: impl Fn(NodeId) -> u64) -> u64
 
 /// The result of a vote among `voters`. `vote` returns `None` for a voter that has not responded.
 pub fn verdict(voters: &[NodeId], vote: impl Fn(NodeId) -> Option<bool>) -> Verdict {
-    let (mut yes, mut no) = (0, 0);
+    let mut yes = 0;
+    let mut no = 0;
     for voter in voters {
         match vote(*voter) {
             Some(true) => yes += 1,

@@ -295,7 +295,8 @@ impl Raft {
             Role::Leader(leader) => leader.start_transfer(&mut self.state, to),
             Role::Follower(Follower { leader: Some(leader), .. }) => {
                 // In raftpb the sender of this message is the member that is to lead.
-                let (leader, term) = (*leader, self.state.term);
+                let leader = *leader;
+                let term = self.state.term;
                 let message = Message { to: leader, from: to, term, body: Body::TransferLeader };
                 self.state.out.messages.push(message);
             }
@@ -360,7 +361,8 @@ impl Raft {
     /// If its index is not committed, or has another term in this member's log.
     pub fn provide_snapshot(&mut self, to: NodeId, snapshot: Snapshot) {
         self.state.dirty = true;
-        let (index, commit) = (snapshot.meta.index, self.state.log.commit());
+        let index = snapshot.meta.index;
+        let commit = self.state.log.commit();
         // The state machine may be ahead of the applied index that it has reported, but not of the commit index.
         assert!(index <= commit, "a snapshot at {index}, but only {commit} is committed");
         if let Role::Leader(leader) = &mut self.role {

@@ -293,7 +293,8 @@ impl Leader {
         let voters = &state.membership.voters;
         let is_pair = voters.len() == 2 && voters.contains(&state.config.id) && !state.membership.is_joint();
         if is_pair {
-            let (index, context) = (state.log.last(), Context::clone(context));
+            let index = state.log.last();
+            let context = Context::clone(context);
             state.send(from, Body::ReadIndexResponse { index, context });
         }
         is_pair

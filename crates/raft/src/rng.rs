@@ -29,7 +29,8 @@ mod tests {
 
     #[test]
     fn same_seed_same_numbers_and_all_values_occur() {
-        let (mut a, mut b) = (Rng::new(7), Rng::new(7));
+        let mut a = Rng::new(7);
+        let mut b = Rng::new(7);
         let mut seen = [false; 10];
         for _ in 0..1000 {
             let n = a.below(10);

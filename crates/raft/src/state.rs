@@ -130,7 +130,8 @@ impl State {
             match self.log.writes.last_synced().filter(|_| !leaves_early(&message)) {
                 Some(write) => self.held.push_back((write, message)),
                 None => {
-                    let (stable, last) = (self.log.stable(), self.log.last());
+                    let stable = self.log.stable();
+                    let last = self.log.last();
                     assert!(
                         stable == last && !self.is_writing_vote(),
                         "{} leaves before its write is durable: {stable} of {last} entries are, and {:?}",

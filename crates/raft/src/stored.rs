@@ -238,8 +238,9 @@ mod tests {
 
     #[test]
     fn a_file_cut_anywhere_holds_all_writes_before_the_cut() {
-        let (mut file, mut stored, mut states) =
-            (Vec::new(), Stored::default(), vec![(0, Stored::default())]);
+        let mut file = Vec::new();
+        let mut stored = Stored::default();
+        let mut states = vec![(0, Stored::default())];
         for write in writes() {
             file.extend(write.encode());
             stored.write(&write);

@@ -28,7 +28,8 @@ fn the_quorum_index_is_reached_by_majorities_of_both_sides() {
     let mut rng = Rng(1);
     for case in 0..40_000 {
         let size = if case % 50 == 0 { 40 } else { 9 };
-        let (old, new) = (rng.some_of(size), rng.some_of(size));
+        let old = rng.some_of(size);
+        let new = rng.some_of(size);
         let acked: BTreeMap<NodeId, u64> = (1..=size).map(|id| (NodeId(id), rng.below(12))).collect();
         let naive = (0..12).rev().find(|index| {
             has_majority(&old, |id| acked[&id] >= *index) && has_majority(&new, |id| acked[&id] >= *index)
@@ -42,7 +43,8 @@ fn the_quorum_index_is_reached_by_majorities_of_both_sides() {
 fn a_vote_is_decided_when_further_responses_cannot_change_it() {
     let mut rng = Rng(2);
     for _ in 0..20_000 {
-        let (old, new) = (rng.some_of(5), rng.some_of(5));
+        let old = rng.some_of(5);
+        let new = rng.some_of(5);
         let votes: BTreeMap<NodeId, Option<bool>> =
             (1..=5).map(|id| (NodeId(id), [None, Some(true), Some(false)][rng.below(3) as usize])).collect();
         let won_if = |open: bool| {
@@ -148,7 +150,8 @@ struct Sets {
 #[test]
 fn configurations_agree_with_a_model_of_sets() {
     let mut rng = Rng(4);
-    let (mut done, mut refused) = (0, 0);
+    let mut done = 0;
+    let mut refused = 0;
     let mut conf = ConfState::of([NodeId(1)]);
     let mut sets = Sets { voters: [NodeId(1)].into(), ..Sets::default() };
     for _ in 0..40_000 {
@@ -308,7 +311,8 @@ fn a_joining_member_with_voters_at_index_zero_is_refused() {
         let config = Config { static_bootstrap, ..Config::new(NodeId(4), 1) };
         Raft::new(config, Restored { snapshot, ..Restored::default() }).map(|raft| raft.conf_state().clone())
     };
-    let (nobody, alone) = (ConfState::default(), ConfState::of([NodeId(4)]));
+    let nobody = ConfState::default();
+    let alone = ConfState::of([NodeId(4)]);
     assert_eq!(start(nobody.clone(), false), Ok(nobody));
     assert_eq!(start(alone.clone(), false), Err(Error::VotersAtZero));
     let learner = ConfState { learners: vec![NodeId(4)], ..ConfState::default() };

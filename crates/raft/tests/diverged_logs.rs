@@ -13,7 +13,8 @@ fn disk(terms: &[u64], dropped: usize, commit: usize) -> Disk {
         kind: EntryKind::Normal,
         data: b"x"[..].into(),
     };
-    let (index, term) = (Index(dropped as u64), Term(terms[dropped - 1]));
+    let index = Index(dropped as u64);
+    let term = Term(terms[dropped - 1]);
     Disk {
         hard_state: HardState { term: Term(2), vote: None, commit: Index(commit as u64) },
         snapshot: SnapshotMeta { index, term, conf_state: ConfState::of([1, 2].map(NodeId)) },

@@ -71,7 +71,8 @@ impl Target {
 
     /// One of `forms`, in which I is an index, T a term, N another number, and a digit that number. Or else arbitrary bytes.
     fn context(&self, rng: &mut Rng, forms: &[&str]) -> Context {
-        let (form, length) = (rng.of(forms), rng.of(&[0, 1, 7, 8, 8, 8, 9, 16, 300]));
+        let form = rng.of(forms);
+        let length = rng.of(&[0, 1, 7, 8, 8, 8, 9, 16, 300]);
         let expand = |rng: &mut Rng, byte: u8| match byte {
             b'I' => self.index(rng).0.to_be_bytes().to_vec(),
             b'T' => self.term(rng).0.to_be_bytes().to_vec(),
@@ -107,7 +108,8 @@ impl Target {
 
     /// Entries that mostly follow each other.
     fn entries(&self, rng: &mut Rng, after: Index, term: Term) -> Vec<Entry> {
-        let (mut index, mut term) = (after, term);
+        let mut index = after;
+        let mut term = term;
         let mut list = Vec::new();
         for _ in 0..rng.below(4) {
             index = if rng.one_in(12) { self.index(rng) } else { Index(index.0.wrapping_add(1)) };
@@ -135,7 +137,8 @@ impl Target {
     }
 
     fn request(&self, rng: &mut Rng) -> VoteRequest {
-        let (last_index, last_term) = (self.index(rng), self.term(rng));
+        let last_index = self.index(rng);
+        let last_term = self.term(rng);
         VoteRequest { last_index, last_term, transfer: rng.one_in(3) }
     }
 
@@ -147,11 +150,13 @@ impl Target {
     fn body(&self, rng: &mut Rng) -> Body {
         match rng.below(KINDS) {
             0 => {
-                let (index, term) = (self.index(rng), self.term(rng));
+                let index = self.index(rng);
+                let term = self.term(rng);
                 Body::Propose { entries: self.entries(rng, index, term) }
             }
             1 => {
-                let (prev_index, prev_term) = (self.index(rng), self.term(rng));
+                let prev_index = self.index(rng);
+                let prev_term = self.term(rng);
                 let entries = self.entries(rng, prev_index, prev_term);
                 Body::Append { prev_index, prev_term, entries, commit: self.index(rng) }
             }
@@ -195,7 +200,8 @@ fn change(rng: &mut Rng) -> ConfChangeV2 {
 /// are sent.
 fn cluster(rng: &mut Rng) -> Cluster {
     let conf_state = ConfState { learners: vec![NodeId(4)], ..ConfState::of((1..=3).map(NodeId)) };
-    let (pre_vote, check_quorum) = (!rng.one_in(4), !rng.one_in(4));
+    let pre_vote = !rng.one_in(4);
+    let check_quorum = !rng.one_in(4);
     let mut cluster = Cluster::new(&conf_state, &[5], |config| {
         (config.pre_vote, config.check_quorum) = (pre_vote, check_quorum);
         config.limits.catch_up_entries = 3;
@@ -362,7 +368,8 @@ fn a_refusal_names_its_reason() {
 fn an_unknown_leader_is_followed_only_after_the_known_one_is_silent() {
     let forged = |term| {
         let entry = Entry { term, index: Index(2), kind: EntryKind::Normal, data: b"forged"[..].into() };
-        let (prev_index, prev_term) = (Index(1), Term(1));
+        let prev_index = Index(1);
+        let prev_term = Term(1);
         let body = Body::Append { prev_index, prev_term, entries: vec![entry], commit: Index(2) };
         Message { to: NodeId(2), from: NodeId(9), term, body }
     };

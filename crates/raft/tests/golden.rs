@@ -114,7 +114,8 @@ fn command(cluster: &mut Cluster, line: &str) {
         }
         "cut" => rest.iter().for_each(|link| {
             let (a, b) = link.split_once(['>', '-']).unwrap();
-            let (a, b) = (a.parse().unwrap(), b.parse().unwrap());
+            let a = a.parse().unwrap();
+            let b = b.parse().unwrap();
             cluster.cut(a, b);
             if link.contains('-') {
                 cluster.cut(b, a);
@@ -199,7 +200,8 @@ fn build(options: &[&str]) -> Cluster {
         }
     }
     let tune = |config: &mut Config| {
-        let (id, seed) = (config.id, config.seed);
+        let id = config.id;
+        let seed = config.seed;
         *config = Config { id, seed, ..tuned.clone() };
     };
     let mut cluster = Cluster::new(&conf_state, &outsiders, tune);
@@ -217,7 +219,8 @@ fn build(options: &[&str]) -> Cluster {
 fn log_of(text: &str) -> (NodeId, Vec<Entry>) {
     let (id, terms) = text.split_once(':').unwrap();
     let entries = terms.split(',').zip(1..).map(|(term, index)| {
-        let (term, index) = (Term(term.parse().unwrap()), Index(index));
+        let term = Term(term.parse().unwrap());
+        let index = Index(index);
         Entry { term, index, kind: EntryKind::Normal, data: [].into() }
     });
     (NodeId(id.parse().unwrap()), entries.collect())
@@ -302,7 +305,8 @@ fn forge(cluster: &mut Cluster, words: &[&str]) {
         }
         "MsgProp" => {
             let entry = |text: &&str| {
-                let (term, index) = (Term(0), Index(0));
+                let term = Term(0);
+                let index = Index(0);
                 Entry { term, index, kind: EntryKind::Normal, data: text.as_bytes().into() }
             };
             Body::Propose { entries: words[3..].iter().map(entry).collect() }

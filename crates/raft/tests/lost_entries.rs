@@ -250,7 +250,9 @@ fn a_member_whose_committed_entries_conflict_with_the_leader_gives_up() {
 fn a_member_with_an_undetected_conflict_serves_no_read() {
     let mut cluster = diverged(20, 3);
     let Status { hard_state, last, .. } = cluster.raft(2).status();
-    let (to, from, term) = (NodeId(1), NodeId(2), hard_state.term);
+    let to = NodeId(1);
+    let from = NodeId(2);
+    let term = hard_state.term;
     let raft = &mut cluster.members.get_mut(&to).unwrap().raft;
     raft.step(Message { to, from, term, body: Body::Heartbeat { commit: Index(0), context: [].into() } });
     raft.read_index(ReadId(7));
@@ -329,7 +331,8 @@ fn an_entry_with_a_known_index_and_term_and_other_data_is_not_acknowledged() {
     let mut cluster = two_leaders_of_a_term(0, 1, 0);
     let mut entry = image(&cluster, 1).entries.pop().unwrap();
     entry.data = b"new".as_slice().into();
-    let (prev_index, commit) = (entry.index.prev(), entry.index);
+    let prev_index = entry.index.prev();
+    let commit = entry.index;
     let disk = image(&cluster, 1);
     restore(&mut cluster, 1, disk);
     cluster.with(1, |raft| raft.compare_logs(History::default()));

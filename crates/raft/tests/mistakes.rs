@@ -116,7 +116,8 @@ fn a_log_without_its_first_entries_is_reported() {
 fn a_late_response_to_an_earlier_process_is_ignored() {
     assert_ne!(Config::member(NodeId(1)).seed, Config::member(NodeId(1)).seed);
     let mut cluster = cluster();
-    let (leader, follower) = (leader(&cluster), follower(&cluster));
+    let leader = leader(&cluster);
+    let follower = follower(&cluster);
     cluster.get_mut(&follower).unwrap().raft.read_index(ReadId(1));
     let mut late = Vec::new();
     for _ in 0..10 {
@@ -143,7 +144,8 @@ fn a_late_response_to_an_earlier_process_is_ignored() {
 #[test]
 fn an_acknowledgement_leaves_after_its_write_also_if_the_append_comes_twice() {
     let mut cluster = cluster();
-    let (leader, follower) = (leader(&cluster), follower(&cluster));
+    let leader = leader(&cluster);
+    let follower = follower(&cluster);
     let raft = &mut cluster.get_mut(&leader).unwrap().raft;
     raft.propose(vec![Proposal::command(1, "a")]);
     let ready = raft.ready().unwrap();
@@ -232,7 +234,8 @@ fn proposals_are_reported_as_dropped_if_forwarding_is_off() {
 #[test]
 fn votes_that_a_removed_member_asks_for_are_reported() {
     let mut cluster = cluster();
-    let (leader, follower) = (leader(&cluster), follower(&cluster));
+    let leader = leader(&cluster);
+    let follower = follower(&cluster);
     let stored = cluster.remove(&follower).unwrap().stored;
     let change = Proposal::change(1, Change::remove(follower));
     cluster.get_mut(&leader).unwrap().raft.propose(vec![change]);

@@ -25,7 +25,8 @@ fn from(id: u64, term: u64, body: Body) -> Message {
 }
 
 fn append(prev: (u64, u64), entries: Vec<Entry>, commit: u64) -> Body {
-    let (prev_index, prev_term) = (Index(prev.0), Term(prev.1));
+    let prev_index = Index(prev.0);
+    let prev_term = Term(prev.1);
     Body::Append { prev_index, prev_term, entries, commit: Index(commit) }
 }
 
@@ -34,7 +35,8 @@ fn heartbeat() -> Body {
 }
 
 fn vote(last_index: u64, last_term: u64) -> Body {
-    let (last_index, last_term) = (Index(last_index), Term(last_term));
+    let last_index = Index(last_index);
+    let last_term = Term(last_term);
     Body::Vote(VoteRequest { last_index, last_term, transfer: false })
 }
 
@@ -52,7 +54,8 @@ fn matched(index: u64) -> Body {
 
 /// Executes everything that raft returns. Returns the sent messages and applied entries.
 fn process_ready(raft: &mut Raft) -> (Vec<Message>, Vec<Entry>) {
-    let (mut sent, mut applied) = (Vec::new(), Vec::new());
+    let mut sent = Vec::new();
+    let mut applied = Vec::new();
     while let Some(ready) = raft.ready() {
         sent.extend(ready.messages);
         if let Some(persist) = ready.persist {
@@ -314,7 +317,8 @@ fn s5_3_a_leader_repairs_every_log_of_figure_7() {
         // Member 3 is empty and votes for anyone.
         cluster.campaign(1);
         cluster.deliver();
-        let (one, two) = (&cluster.members[&NodeId(1)].disk, &cluster.members[&NodeId(2)].disk);
+        let one = &cluster.members[&NodeId(1)].disk;
+        let two = &cluster.members[&NodeId(2)].disk;
         assert_eq!(one.entries, two.entries, "{follows:?}");
         assert_eq!(one.entries.len(), 11);
     }

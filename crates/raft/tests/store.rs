@@ -139,8 +139,10 @@ struct Writer {
 
 impl Writer {
     fn start(addresses: Vec<String>) -> Writer {
-        let (acknowledged, stop) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(false)));
-        let (told, stopped) = (Arc::clone(&acknowledged), Arc::clone(&stop));
+        let acknowledged = Arc::new(Mutex::new(Vec::new()));
+        let stop = Arc::new(AtomicBool::new(false));
+        let told = Arc::clone(&acknowledged);
+        let stopped = Arc::clone(&stop);
         let write = move || {
             for number in 0.. {
                 if stopped.load(Ordering::Relaxed) {

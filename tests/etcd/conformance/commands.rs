@@ -49,7 +49,8 @@ fn run_part(part: Vec<Line>, rules: &Rules) -> Result<Report> {
     // A cluster refuses new members until its members have been connected for five seconds, each by its own clock.
     let flags: &[&str] = if pair::members() > 1 { &["--strict-reconfig-check=false"] } else { &[] };
     let pair = Pair::start(flags)?;
-    let (mut etcd, mut cairn) = (Side::new(&pair.etcd)?, Side::new(&pair.cairn)?);
+    let mut etcd = Side::new(&pair.etcd)?;
+    let mut cairn = Side::new(&pair.cairn)?;
     for line in part {
         if pair::members() > 1 && line.arguments.iter().any(|argument| argument == "protobuf") {
             // The file contains ids, which cannot be replaced.
@@ -62,9 +63,11 @@ fn run_part(part: Vec<Line>, rules: &Rules) -> Result<Report> {
             let is = cairn.run(&line);
             (was.join().expect("running a command does not panic"), is)
         });
-        let (was, is) = (was?, is?);
+        let was = was?;
+        let is = is?;
         let late = [was.late, is.late];
-        let (was, is) = (etcd.fields(&line, was), cairn.fields(&line, is));
+        let was = etcd.fields(&line, was);
+        let is = cairn.fields(&line, is);
         let mut differences = rules.compare(&was, &is);
         if late.contains(&true) {
             let [etcd, cairn] = late.map(|late| if late { "waited in vain" } else { "" }.to_owned());

@@ -85,7 +85,8 @@ pub(crate) async fn run(binary: &Path) -> Result<usize> {
         let query = if is_time { query.rsplit_once('>').context("a limit")?.0 } else { query };
         let results = JOBS.map(|job| prometheus.ask(query, job));
         let [etcd, cairn] = results;
-        let (etcd, cairn) = (etcd?, cairn?);
+        let etcd = etcd?;
+        let cairn = cairn?;
         let is_same = etcd.keys().eq(cairn.keys());
         compare(name, [etcd, cairn], is_same);
     }
@@ -95,7 +96,8 @@ pub(crate) async fn run(binary: &Path) -> Result<usize> {
         }
         let query = query.as_str().context("a query")?.replace("$__rate_interval", "1m");
         let [etcd, cairn] = JOBS.map(|job| prometheus.ask(&query.replace("$cluster", job), job));
-        let (etcd, cairn) = (etcd?, cairn?);
+        let etcd = etcd?;
+        let cairn = cairn?;
         let is_near = |share: f64| {
             etcd.iter().zip(&cairn).all(|((_, etcd), (_, cairn))| (etcd - cairn).abs() <= share * etcd.abs())
         };

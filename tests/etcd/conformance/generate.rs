@@ -167,7 +167,8 @@ impl Generator {
 
     /// Mostly the current revision, otherwise one from below the compacted one to above the current one.
     fn revision(&mut self, known: &Known) -> i64 {
-        let (first, last) = (known.compacted, known.revision);
+        let first = known.compacted;
+        let last = known.revision;
         match self.rng.below(8) {
             0 => first + self.rng.pick(&[-1, 0, 1]),
             1 => last + self.rng.pick(&[-1, 0, 1, 2]),
@@ -367,7 +368,8 @@ impl Generator {
 
     fn watch_request(&mut self, known: &Known) -> WatchCreateRequest {
         let (key, range_end) = self.keys();
-        let (first, last) = (known.compacted, known.revision);
+        let first = known.compacted;
+        let last = known.revision;
         let start_revision = match self.rng.below(8) {
             0 => first + self.rng.pick(&[-1, 0, 1]),
             1 => last + self.rng.pick(&[-1, 0, 1, 2, 10]),

@@ -136,7 +136,8 @@ fn agree(mode: Mode, etcd: &JsonResponse, cairn: &JsonResponse) -> bool {
 
 fn ask(endpoint: &str, request: &str, mode: Mode, token: Option<&str>) -> Result<JsonResponse> {
     let mut words = request.splitn(3, ' ');
-    let (method, path) = (words.next().context("a method")?, words.next().context("a path")?);
+    let method = words.next().context("a method")?;
+    let path = words.next().context("a path")?;
     let body = words.next().unwrap_or_default();
     let address = endpoint.trim_start_matches("http://");
     let mut stream = TcpStream::connect(address)?;

@@ -140,7 +140,8 @@ impl Pair {
             Plan { systems: vec![system; members()], ..plan }
         };
         let (etcd, cairn) = tokio::join!(system(plan(System::Etcd)), system(plan(System::Cairn)));
-        let ((etcd, etcds), (cairn, cairns)) = (etcd.context("etcd")?, cairn.context("cairn")?);
+        let (etcd, etcds) = etcd.context("etcd")?;
+        let (cairn, cairns) = cairn.context("cairn")?;
         Ok(Self { etcd, cairn, _servers: Servers::Several { _clusters: [etcds, cairns] } })
     }
 }

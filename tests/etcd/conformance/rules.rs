@@ -75,7 +75,8 @@ impl Rules {
     /// The differences between two answers that no rule allows.
     pub(crate) fn compare(&self, etcd: &Fields, cairn: &Fields) -> Vec<Difference> {
         let refused = |fields: &Fields| fields.iter().any(|(place, _)| is_error(place));
-        let (etcd, cairn) = (&self.sorted(etcd), &self.sorted(cairn));
+        let etcd = &self.sorted(etcd);
+        let cairn = &self.sorted(cairn);
         // If only one system returns an error, that is the only difference.
         let only_one = refused(etcd) != refused(cairn);
         let mut both: BTreeMap<&str, [&str; 2]> = BTreeMap::new();
@@ -140,7 +141,8 @@ impl Rule {
 
     fn parse(at: &str, text: &'static str) -> Option<Self> {
         let mut columns = text.split(" | ").map(str::trim).filter(|column| !column.is_empty());
-        let (kind, place) = (columns.next()?, columns.next()?);
+        let kind = columns.next()?;
+        let place = columns.next()?;
         let allows = match kind.split_once(' ') {
             None if kind == "varies" => Allows::Anything,
             None if kind == "order" => Allows::Order,

@@ -418,7 +418,8 @@ impl Run<'_> {
             };
             let ids = both.iter().flat_map(BTreeMap::keys).collect::<BTreeSet<_>>();
             for id in ids {
-                let (etcd, cairn) = (hide(of_etcd, id, &both[0]), hide(of_cairn, id, &both[1]));
+                let etcd = hide(of_etcd, id, &both[0]);
+                let cairn = hide(of_cairn, id, &both[1]);
                 differences.extend(self.rules.compare(&etcd, &cairn));
             }
             for (server, stream) in [("etcd", etcd), ("cairn", cairn)] {

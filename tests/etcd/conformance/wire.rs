@@ -131,7 +131,8 @@ pub(crate) fn run() -> Result<usize> {
     let pair = Pair::start(&["--cors=*"])?;
     let listed = LISTED.iter().flat_map(|(name, starts)| starts.iter().map(|start| (*name, *start)));
     let listed = Vec::from_iter(listed);
-    let (mut failed, mut unused) = (0, listed.clone());
+    let mut failed = 0;
+    let mut unused = listed.clone();
     for case in cases() {
         let etcd =
             exchange(&pair.etcd.endpoints[0], &case).with_context(|| format!("etcd, {}", case.name))?;

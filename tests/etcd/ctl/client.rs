@@ -40,7 +40,8 @@ pub(crate) fn link(directory: &Path, name: &str) -> Result<PathBuf> {
 impl Client {
     /// Starts a new server for the binary under test, called as `etcdctl`, or for the `etcdctl` in `directory`.
     pub(crate) fn start(directory: Option<&Path>, is_etcd: bool) -> Result<Client> {
-        let (files, data) = (tempfile::tempdir()?, tempfile::tempdir()?);
+        let files = tempfile::tempdir()?;
+        let data = tempfile::tempdir()?;
         let program = match directory {
             Some(directory) => directory.join("etcdctl"),
             None => link(files.path(), "etcdctl")?,
@@ -65,7 +66,8 @@ impl Client {
             .env("ETCDCTL_ENDPOINTS", self.server.endpoint().replace("http://", ""));
         let outcome = commands::run(&mut command, line, TIMEOUT)?;
         self.learn(line, &outcome.output);
-        let (output, error) = (self.neutral(&outcome.output), self.neutral(&outcome.errors.join("\n")));
+        let output = self.neutral(&outcome.output);
+        let error = self.neutral(&outcome.errors.join("\n"));
         Ok(Outcome { output, error, code: outcome.code })
     }
 

@@ -41,7 +41,8 @@ fn both_clients_print_the_same_with_etcd() -> Result<()> {
 fn compare(is_etcd: bool) -> Result<()> {
     let directory = tests::etcd_binaries();
     let sections = with_each(read(SCRIPT), 2, |(title, section)| {
-        let (mut lines, mut different) = (0, Vec::new());
+        let mut lines = 0;
+        let mut different = Vec::new();
         let mut theirs = Client::start(Some(&directory), is_etcd)?;
         let mut ours = Client::start(None, is_etcd)?;
         // etcd's client panics when it compares a lease, so its server would miss that transaction.
@@ -51,7 +52,8 @@ fn compare(is_etcd: bool) -> Result<()> {
                 let found = ours.run(&line);
                 (expected.join().expect("running a command does not panic"), found)
             });
-            let (expected, found) = (shown(&line, expected?), shown(&line, found?));
+            let expected = shown(&line, expected?);
+            let found = shown(&line, found?);
             lines += 1;
             if expected != found && !is_intended(&line) {
                 different.push(format!(

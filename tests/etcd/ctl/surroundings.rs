@@ -135,7 +135,9 @@ fn a_port_that_speaks_tls_is_named_once() -> Result<()> {
 /// As by Go's programs, whose folders and variables these are.
 #[test]
 fn cas_in_a_directory_are_trusted() -> Result<()> {
-    let (directory, folder, empty) = (tempfile::tempdir()?, tempfile::tempdir()?, tempfile::tempdir()?);
+    let directory = tempfile::tempdir()?;
+    let folder = tempfile::tempdir()?;
+    let empty = tempfile::tempdir()?;
     let authority = Authority::new("x");
     let (_server, url) = secure(directory.path(), &authority)?;
     authority.write(&folder.path().join("ours.pem"));

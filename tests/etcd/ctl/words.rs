@@ -85,7 +85,8 @@ fn generate(seed: u64) -> (&'static str, Vec<u8>) {
 
 async fn echo(request: http::Request<Incoming>) -> Result<http::Response<tonic::body::Body>> {
     let is_watch = request.uri().path().ends_with("Watch");
-    let (mut body, mut data) = (request.into_body(), Vec::new());
+    let mut body = request.into_body();
+    let mut data = Vec::new();
     while data.len() < 5 || data.len() < 5 + u32::from_be_bytes(data[1..5].try_into()?) as usize {
         data.put(body.frame().await.context("no request")??.into_data().unwrap_or_default());
     }
@@ -144,12 +145,12 @@ fn run(program: &Path, endpoint: &str, command: &str, input: &[u8]) -> Result<(S
 fn both_clients_split_generated_lines_alike() -> Result<()> {
     let (_runtime, endpoint) = crate::stub::serve(echo)?;
     let folder = tempfile::tempdir()?;
-    let (theirs, ours) =
-        (tests::etcd_binaries().join("etcdctl"), crate::client::link(folder.path(), "etcdctl")?);
+    let theirs = tests::etcd_binaries().join("etcdctl");
+    let ours = crate::client::link(folder.path(), "etcdctl")?;
     let results = with_each(testkit::seeds::of(0..3_000).collect(), 2, |seed| {
         let (command, input) = generate(seed);
-        let (expected, found) =
-            (run(&theirs, &endpoint, command, &input)?, run(&ours, &endpoint, command, &input)?);
+        let expected = run(&theirs, &endpoint, command, &input)?;
+        let found = run(&ours, &endpoint, command, &input)?;
         let difference =
             format!("seed {seed}, {command}: {}\netcd: {expected:?}\nours: {found:?}", input.escape_ascii());
         Ok((expected.0.starts_with("sent "), (expected != found).then_some(difference)))

@@ -145,7 +145,8 @@ impl<'a> Generator<'a> {
     }
 
     fn user(&mut self) -> Vec<Request> {
-        let (name, role) = (self.name(&USERS), self.name(&ROLES));
+        let name = self.name(&USERS);
+        let role = self.name(&ROLES);
         let is_root = name == "root";
         let password = if is_root || self.random.percent(70) { PASSWORD } else { OTHER_PASSWORD }.to_owned();
         let options = self
@@ -198,7 +199,8 @@ impl<'a> Generator<'a> {
     fn large_role(&mut self) -> Vec<Request> {
         let name = || LARGE_ROLE.to_owned();
         let grants = (0..10).map(|_| {
-            let (key, range_end) = (self.random.pick(&KEYS), self.random.pick(&["", "\0", "e", "f", "g"]));
+            let key = self.random.pick(&KEYS);
+            let range_end = self.random.pick(&["", "\0", "e", "f", "g"]);
             let perm =
                 Permission { perm_type: self.random.below(3), key: key.into(), range_end: range_end.into() };
             of(AuthRoleGrantPermissionRequest { name: name(), perm: Some(perm) }).meets_bug_if(true)
@@ -261,7 +263,8 @@ impl<'a> Generator<'a> {
     }
 
     fn put(&mut self) -> PutRequest {
-        let (ignore_value, ignore_lease) = (self.random.one_in(8), self.random.one_in(8));
+        let ignore_value = self.random.one_in(8);
+        let ignore_lease = self.random.one_in(8);
         PutRequest {
             key: self.random.pick(&KEYS).into(),
             value: if ignore_value { Bytes::new() } else { self.random.bytes(2).into() },
@@ -310,7 +313,8 @@ impl<'a> Generator<'a> {
     }
 
     fn operation(&mut self, depth: usize, meets_bug: &mut bool) -> Operation {
-        let (has_auth, has_alarm) = (self.state.has_auth, !self.state.alarms.is_empty());
+        let has_auth = self.state.has_auth;
+        let has_alarm = !self.state.alarms.is_empty();
         let misses_permissions = has_auth && self.is_before(&[(3, 5, 30), (3, 6, 11)]);
         match self.random.below(10) {
             0..=3 => {

@@ -153,8 +153,8 @@ impl History {
         self.stop(joiner)?;
         self.running.clear();
         self.cluster.terminate(0).await?;
-        let (forced, backup) =
-            (self.cluster.directory().join("forced"), self.cluster.directory().join("backup"));
+        let forced = self.cluster.directory().join("forced");
+        let backup = self.cluster.directory().join("backup");
         run(Command::new("cp").arg("-a").args([self.cluster.data_directory(0), &forced]))?;
         std::fs::write(&backup, &self.state.snapshot)?;
 

@@ -67,7 +67,8 @@ impl State {
         // Compactions run in the background, so only what they keep counts.
         let mut kept = BTreeMap::new();
         for (key, row) in bucket("key")? {
-            let (version, is_deletion) = (KeyValue::decode(&row[..])?, key.len() > 17);
+            let version = KeyValue::decode(&row[..])?;
+            let is_deletion = key.len() > 17;
             self.revision = revision_of(&key);
             match (self.revision > compacted, is_deletion) {
                 (true, _) => drop(self.facts.insert(format!("revision {}: {version:?}", key.escape_ascii()))),
@@ -93,7 +94,8 @@ impl State {
         for (name, row) in bucket("authUsers")? {
             let User { password, roles, options } = User::decode(&row[..])?;
             let roles = Vec::from_iter(roles.iter().map(|role| role.escape_ascii().to_string()));
-            let (name, has_none) = (name.escape_ascii(), options.is_some_and(|one| one.no_password));
+            let name = name.escape_ascii();
+            let has_none = options.is_some_and(|one| one.no_password);
             self.facts.insert(format!(
                 "user {name}: {roles:?}, {:?}, no password: {has_none}",
                 password_of(password)

@@ -76,7 +76,8 @@ impl Connection {
         if status.code() != tonic::Code::Ok {
             bail!("{}", status.message());
         }
-        let (mut rest, mut messages) = (body.to_bytes(), Vec::new());
+        let mut rest = body.to_bytes();
+        let mut messages = Vec::new();
         while rest.has_remaining() {
             rest.advance(1);
             let length = rest.get_u32() as usize;

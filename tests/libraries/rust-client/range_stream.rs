@@ -18,7 +18,8 @@ const KEYS: usize = 4_000;
 /// Reads a stream to its end. Returns the joined answer and the number of chunks.
 async fn joined(client: &mut KvClient<Channel>, request: RangeRequest) -> Result<(RangeResponse, usize)> {
     let mut stream = client.range_stream(request).await?.into_inner();
-    let (mut all, mut chunks) = (RangeResponse::default(), 0);
+    let mut all = RangeResponse::default();
+    let mut chunks = 0;
     while let Some(chunk) = stream.message().await? {
         let chunk = chunk.range_response.expect("every chunk is a range response");
         assert!(all.header.is_none(), "nothing follows the chunk with the header");
@@ -41,7 +42,8 @@ async fn chunks_add_up_to_the_range_response_under_concurrent_writes() -> Result
 
     let stop = Arc::new(AtomicBool::new(false));
     let writer = tokio::spawn({
-        let (mut client, stop) = (client.clone(), Arc::clone(&stop));
+        let mut client = client.clone();
+        let stop = Arc::clone(&stop);
         async move {
             let mut turn = 0;
             while !stop.load(Ordering::Relaxed) {

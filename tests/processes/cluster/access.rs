@@ -109,7 +109,8 @@ async fn logged(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_access_log_has_the_keys_of_every_served_or_refused_method() -> Result<()> {
-    let (pool, mut missing) = (DescriptorPool::decode(api::DESCRIPTORS)?, Vec::new());
+    let pool = DescriptorPool::decode(api::DESCRIPTORS)?;
+    let mut missing = Vec::new();
     let lines = logged("all", async |_, channel, tokens| {
         for &method in Method::ALL {
             for (at, who) in ["root", "ann", "nobody"].into_iter().enumerate() {
@@ -192,7 +193,8 @@ async fn channel_of_root(files: &Path, endpoint: &str) -> Result<Channel> {
         tls::Client::new(tls::Settings { cert_file, key_file, trusted_ca_file, ..Default::default() })?;
     let address = endpoint.trim_start_matches("https://").to_owned();
     let connector = tower::service_fn(move |_| {
-        let (client, address) = (client.clone(), address.clone());
+        let client = client.clone();
+        let address = address.clone();
         async move {
             let stream = tokio::net::TcpStream::connect(address).await?;
             client.connect(stream.into(), "127.0.0.1").await.map(hyper_util::rt::TokioIo::new)
@@ -223,7 +225,9 @@ async fn secured(files: &Path, leader: System) -> Result<Cluster> {
 
 /// Only root's certificate promotes the learner at the follower.
 async fn promote_at_follower(cluster: &Cluster, files: &Path) -> Result<()> {
-    let (files, endpoint, id) = (files.display(), cluster.secure_endpoint(1), cluster.id(2));
+    let files = files.display();
+    let endpoint = cluster.secure_endpoint(1);
+    let id = cluster.id(2);
     let promote = |user: &str| {
         let login = format!("--cacert {files}/ca.crt --cert {files}/{user}.crt --key {files}/{user}.key");
         run(&format!("cairn member promote {id:x} --endpoints {endpoint} {login} {PATIENT}"))
@@ -235,7 +239,8 @@ async fn promote_at_follower(cluster: &Cluster, files: &Path) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_root_certificate_and_the_root_token_have_equal_permissions() -> Result<()> {
-    let (files, pool) = (tempfile::tempdir()?, DescriptorPool::decode(api::DESCRIPTORS)?);
+    let files = tempfile::tempdir()?;
+    let pool = DescriptorPool::decode(api::DESCRIPTORS)?;
     let cluster = secured(files.path(), System::Cairn).await?;
     let token = enable(cluster.endpoint(0)).await?.remove(0);
     for member in cluster.indexes() {

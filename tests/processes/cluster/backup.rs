@@ -134,7 +134,8 @@ async fn members_restored_by_etcdutl_and_by_cairn_form_a_cluster() -> Result<()>
 async fn a_follower_that_etcdutl_has_restored_gets_no_entries_of_the_running_cluster() -> Result<()> {
     let mut cluster = Cluster::start(cairn(3)).await?;
     let leader = cluster.leader().await?;
-    let (follower, client) = (cluster.others(leader)[0], &mut cluster.client(&[leader]).await?);
+    let follower = cluster.others(leader)[0];
+    let client = &mut cluster.client(&[leader]).await?;
     client.put("k", "v", None).await?;
     let backup = save(client, cluster.directory().join("backup.db")).await?;
     cluster.kill(follower)?;
@@ -174,8 +175,8 @@ async fn either_system_restores_backups_of_the_other() -> Result<()> {
         let hash = client.hash_kv(0).await?;
         let backup = save(client, old.directory().join("backup.db")).await?;
         let path = backup.to_str().context("a printable path")?;
-        let (theirs, ours) =
-            (etcdutl(&etcd, &["snapshot", "status", path])?, cairns(&["snapshot", "status", path])?);
+        let theirs = etcdutl(&etcd, &["snapshot", "status", path])?;
+        let ours = cairns(&["snapshot", "status", path])?;
         for field in ["hash", "revision", "totalSize"] {
             assert_eq!(theirs[field], ours[field], "{field}");
         }

@@ -84,7 +84,8 @@ pub(crate) fn on_terminal(line: &str, typed: &str) -> Result<Ran> {
 /// Runs a line on a terminal until it asks its question.
 pub(crate) fn until_question(line: &str) -> Result<Child> {
     let mut child = start_on_terminal(line)?;
-    let (screen, mut shown) = (child.stdout.as_mut().context("a pipe")?, Vec::new());
+    let screen = child.stdout.as_mut().context("a pipe")?;
+    let mut shown = Vec::new();
     while !shown.ends_with(b"[y/N] ") {
         let mut byte = [0];
         screen.read_exact(&mut byte).with_context(|| String::from_utf8_lossy(&shown).into_owned())?;
@@ -97,7 +98,8 @@ pub(crate) fn until_question(line: &str) -> Result<Child> {
 pub(crate) async fn tunnel(port: u16) -> Result<(SocketAddr, Arc<AtomicU16>)> {
     let target = Arc::new(AtomicU16::new(port));
     let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let (address, port) = (listener.local_addr()?, Arc::clone(&target));
+    let address = listener.local_addr()?;
+    let port = Arc::clone(&target);
     tokio::spawn(async move {
         while let Ok((mut near, _)) = listener.accept().await {
             if let Ok(mut far) = TcpStream::connect(("127.0.0.1", port.load(Ordering::SeqCst))).await {
@@ -276,8 +278,8 @@ async fn a_timestamp_during_an_outage_includes_all_earlier_writes() -> Result<()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tunnel_that_leads_elsewhere_after_a_reconnect_is_refused() -> Result<()> {
     let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
-    let (meant, other) =
-        (Server::start(directories[0].path(), &[])?, Server::start(directories[1].path(), &[])?);
+    let meant = Server::start(directories[0].path(), &[])?;
+    let other = Server::start(directories[1].path(), &[])?;
     let (tunnel, target) = tunnel(meant.client_port()).await?;
     put(&mut other.client().await?, "elsewhere", "v").await?;
     let client = &mut meant.client().await?;
@@ -297,7 +299,8 @@ async fn a_tunnel_that_leads_elsewhere_after_a_reconnect_is_refused() -> Result<
 async fn the_log_names_authors_from_all_members_and_stale_responses_fail() -> Result<()> {
     let mut cluster = Cluster::start(Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) }).await?;
     let leader = cluster.leader().await?;
-    let (asked, frozen) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+    let asked = cluster.others(leader)[0];
+    let frozen = cluster.others(leader)[1];
     let client = &mut cluster.client(&[leader]).await?;
     for key in [&b"/shop/orders/1"[..], b"/shop/orders/12", b"/shop/orders/1 \x1b\xff"] {
         put(client, key, "v").await?;
@@ -646,7 +649,8 @@ async fn commands_about_members_refuse_a_grpc_proxy() -> Result<()> {
 
 #[test]
 fn a_flag_wins_over_its_variable_except_in_etcdctl() -> Result<()> {
-    let (directory, closed) = (tempfile::tempdir()?, tests::Port::reserve()?);
+    let directory = tempfile::tempdir()?;
+    let closed = tests::Port::reserve()?;
     let server = Server::start(directory.path(), &["--bcrypt-cost=4"])?;
     let variables = format!("ETCDCTL_ENDPOINTS={} ETCDCTL_USER=ann ETCDCTL_PASSWORD=hers", closed.url());
     let flags =

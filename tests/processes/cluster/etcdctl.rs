@@ -23,7 +23,8 @@ pub(crate) fn etcdctl(endpoints: &[String]) -> Command {
 pub(crate) fn run(command: &mut Command, line: &str) -> Result<String> {
     let output = command.args(line.split(' ')).output()?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
-    let (out, error) = (text(&output.stdout), text(&output.stderr));
+    let out = text(&output.stdout);
+    let error = text(&output.stderr);
     ensure!(output.status.success(), "{line}: {}\n{out}\n{error}", output.status);
     Ok(out)
 }
@@ -70,7 +71,8 @@ impl Drop for Running {
 async fn below(client: &mut Client, prefix: &str) -> Result<BTreeMap<String, (String, i64)>> {
     let found = client.get(prefix, Some(GetOptions::new().with_prefix())).await?;
     let entry = |kv: &etcd_client::KeyValue| {
-        let (key, value) = (kv.key_str()?, kv.value_str()?);
+        let key = kv.key_str()?;
+        let value = kv.value_str()?;
         let rest = key.strip_prefix(prefix).context("it is below")?;
         Ok((rest.to_owned(), (value.to_owned(), kv.mod_revision())))
     };

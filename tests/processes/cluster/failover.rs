@@ -87,7 +87,8 @@ async fn a_stopping_leader_transfers_its_leadership() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3)).await?;
     for _ in 0..5 {
         let (leader, term) = cluster.leader_and_term_of(&[0, 1, 2]).await?;
-        let (others, logged) = (cluster.others(leader), cluster.log(leader).len());
+        let others = cluster.others(leader);
+        let logged = cluster.log(leader).len();
         cluster.terminate(leader).await?;
         ensure!(cluster.log(leader)[logged..].contains("leadership transfer finished"), cluster.log_tails());
         next_write(&cluster, &others).await?;

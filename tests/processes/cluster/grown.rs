@@ -86,12 +86,14 @@ async fn a_first_learner_that_etcd_refuses_is_in_no_member_list() -> Result<()> 
 #[ignore = "needs etcd"]
 async fn a_member_that_returns_after_the_last_etcd_adds_no_refused_learner() -> Result<()> {
     let mut cluster = start(plan(&[System::LaterEtcd; 5])).await?;
-    let (witness, absent, etcds) = (0, 1, [2, 3, 4]);
+    let witness = 0;
+    let absent = 1;
+    let etcds = [2, 3, 4];
     cluster.make_leader(4).await?;
     switch(&mut cluster, witness).await?;
     switch(&mut cluster, absent).await?;
-    let (mut client, learner) =
-        (cluster.client(&[4]).await?, || Some(MemberAddOptions::new().with_is_learner()));
+    let mut client = cluster.client(&[4]).await?;
+    let learner = || Some(MemberAddOptions::new().with_is_learner());
     retry("a learner is added", async || client.member_add(["http://127.0.0.1:1"], learner()).await).await?;
     write(&cluster, absent).await?;
     cluster.terminate(absent).await?;
@@ -129,7 +131,8 @@ async fn migrate(cluster: &mut Cluster, load: &Load, to: System) -> Result<()> {
     let mut flags = vec!["--dry-run=false", "--user=root:secret"];
     flags.extend((to != System::Cairn).then_some("--back"));
     let endpoints = cluster.endpoints(&Vec::from_iter(cluster.indexes()));
-    let (mut said, mut step) = (String::new(), 0);
+    let mut said = String::new();
+    let mut step = 0;
     for _ in 0..4 * cluster.size() {
         let mut migration = Migration::start(&endpoints, &flags)?;
         while let Some(index) = migration.names_member().await? {
@@ -168,7 +171,8 @@ async fn moves_to_cairn_and_back(etcd: System) -> Result<()> {
     client.user_grant_role(WRITER.0, "load").await?;
     ask_for_names(&cluster).await?;
     let all = Vec::from_iter(cluster.indexes());
-    let (endpoints, members) = (cluster.endpoints(&all), member_list(&cluster, etcd, 0)?);
+    let endpoints = cluster.endpoints(&all);
+    let members = member_list(&cluster, etcd, 0)?;
     let load = Load::start_as(Some(WRITER), &endpoints);
     for to in [System::Cairn, etcd] {
         migrate(&mut cluster, &load, to).await?;

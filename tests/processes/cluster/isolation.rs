@@ -69,7 +69,8 @@ fn strace(cluster: &mut Cluster, index: usize, options: &str) -> Result<Process>
 
 /// Writes values that no cache has after a restart.
 async fn write_values(cluster: &Cluster, bytes: usize) -> Result<()> {
-    let (mut client, mut random) = (cluster.client(&[0]).await?, Rng(1));
+    let mut client = cluster.client(&[0]).await?;
+    let mut random = Rng(1);
     for number in 0..100 {
         client.put(format!("cold{number}"), random.bytes(bytes), None).await?;
     }
@@ -79,7 +80,8 @@ async fn write_values(cluster: &Cluster, bytes: usize) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_panic_in_an_optional_controller_stops_only_that_controller() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let (mut plan, failpoint) = (everything(directory.path()), directory.path().join("failpoint"));
+    let mut plan = everything(directory.path());
+    let failpoint = directory.path().join("failpoint");
     fs::write(&failpoint, "")?;
     plan.environment.push(("CAIRN_TEST_PANIC_FILE".to_owned(), failpoint.display().to_string()));
     let mut cluster = Cluster::start_with_secret(plan).await?;
@@ -142,7 +144,8 @@ async fn the_threads_of_the_core_touch_no_other_file() -> Result<()> {
     .await?;
     for index in cluster.indexes() {
         wait_for("it serves", async || cluster.status(index).await).await?;
-        let (files, url) = (directory.path().display(), cluster.secure_endpoint(index));
+        let files = directory.path().display();
+        let url = cluster.secure_endpoint(index);
         run(&format!("cairn status --endpoints {url} --dial-timeout 1m --command-timeout 1m --cacert {files}/ca.crt --cert {files}/root.crt --key {files}/root.key"))?.ok()?;
         let port = cluster.endpoint(index).rsplit_once(':').context("a port")?.1.parse()?;
         ["/metrics", "/health", "/readyz", "/console/"]
@@ -201,7 +204,8 @@ async fn a_leader_whose_read_hangs_expires_no_lease() -> Result<()> {
         cluster.terminate(0).await?;
         cluster.restart(0).await?;
         cluster.make_leader(0).await?;
-        let (mut client, hang) = (cluster.client(&[0]).await?, ttl + 3);
+        let mut client = cluster.client(&[0]).await?;
+        let hang = ttl + 3;
         let calls = "pread64,preadv,preadv2";
         let _tracer = strace(
             &mut cluster,
@@ -209,7 +213,8 @@ async fn a_leader_whose_read_hangs_expires_no_lease() -> Result<()> {
             &format!("-e trace={calls} -e inject={calls}:delay_enter={hang}s:when=1"),
         )?;
         let (lease, _) = lease_a_key(&mut client, "lock", ttl).await?;
-        let (began, read) = (Instant::now(), tokio::spawn(async move { client.get("cold7", None).await }));
+        let began = Instant::now();
+        let read = tokio::spawn(async move { client.get("cold7", None).await });
         let mut renewals = tokio::time::interval(Duration::from_millis(300));
         while !read.is_finished() {
             renewals.tick().await;

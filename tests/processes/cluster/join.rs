@@ -36,7 +36,8 @@ pub(crate) async fn machine_with(
     let Plan { flags, mut environment, .. } = Plan::of(0).flags(flags);
     environment.push((SECRET.to_owned(), secret.to_owned()));
     let own = [format!("--name={name}"), format!("--listen-peer-urls={}", at.url())];
-    let (directory, join) = (directory.join(name), format!("--join={join}"));
+    let directory = directory.join(name);
+    let join = format!("--join={join}");
     let advertised = format!("--initial-advertise-peer-urls={}", at.url());
     spawn_blocking(move || {
         Server::start_configured(&directory, |client, _| {
@@ -91,7 +92,8 @@ impl Waiting {
         join: &str,
         secret: &str,
     ) -> Result<Waiting> {
-        let (at, plan) = (at.url(), Plan::of(0));
+        let at = at.url();
+        let plan = Plan::of(0);
         let mut child = Command::new(tests::binary())
             .arg(format!("--name={name}"))
             .args(["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:0"])
@@ -146,7 +148,8 @@ async fn joining_with_authentication_enabled_needs_approval_by_root() -> Result<
     let join = ports[..2].iter().map(Port::url).collect::<Vec<String>>().join(",");
     let path = directory.path();
     let (a, b) = tokio::join!(machine(path, "a", &ports[0], &join), machine(path, "b", &ports[1], &join));
-    let (a, _b) = (a?, b?);
+    let a = a?;
+    let _b = b?;
     voters(&mut a.client().await?, &["a", "b"]).await?;
     let mut root = log_in(&a).await?;
 
@@ -181,7 +184,8 @@ async fn joining_needs_the_secret_and_the_refusal_says_so() -> Result<()> {
         machine_with(path, "a", &ports[0], &join, &[], OURS),
         machine_with(path, "b", &ports[1], &join, &[], OURS)
     );
-    let (a, _b) = (a?, b?);
+    let a = a?;
+    let _b = b?;
     wait_for("nobody else is heard", async || {
         a.log().iter().any(|line| line.contains("all members share a secret")).then_some(())
     })
@@ -227,7 +231,9 @@ async fn machines_with_join_form_a_cluster_that_replaces_lost_members() -> Resul
         machine(path, "b", &ports[1], &join),
         machine(path, "c", &ports[2], &join)
     );
-    let (a, b, c) = (a?, b?, c?);
+    let a = a?;
+    let b = b?;
+    let c = c?;
     let mut client = b.client().await?;
     let founders = voters(&mut client, &["a", "b", "c"]).await?;
     client.put("k", "v", None).await?;
@@ -299,13 +305,16 @@ async fn machines_without_disks_recover_from_a_backup_restored_on_one() -> Resul
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_machine_and_one_with_old_data_never_serve_together() -> Result<()> {
     let directory = TempDir::new()?;
-    let (path, ports) = (directory.path(), [Port::reserve()?, Port::reserve()?, Port::reserve()?]);
+    let path = directory.path();
+    let ports = [Port::reserve()?, Port::reserve()?, Port::reserve()?];
     let join = ports.iter().map(Port::url).collect::<Vec<String>>().join(",");
     let url = format!("file://{}/backups", path.display());
     let flags = ["--backup-url", &url];
     let one = |name, at| machine_with(path, name, &ports[at], &join, &flags, "");
     let (a, b, c) = tokio::join!(one("a", 0), one("b", 1), one("c", 2));
-    let (a, b, c) = (a?, b?, c?);
+    let a = a?;
+    let b = b?;
+    let c = c?;
     a.client().await?.put("k", "v", None).await?;
     let cairn = |arguments: &[&str]| Command::new(tests::binary()).args(arguments).output().ok();
     let succeeds = |arguments: &[&str]| cairn(arguments).filter(|done| done.status.success());
@@ -346,7 +355,8 @@ pub(crate) async fn restore_on(directory: &Path, names: &[&str]) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn restoring_every_machine_gives_one_cluster_or_a_refusal_with_advice() -> Result<()> {
     let directory = TempDir::new()?;
-    let (path, ports) = (directory.path(), [Port::reserve()?, Port::reserve()?, Port::reserve()?]);
+    let path = directory.path();
+    let ports = [Port::reserve()?, Port::reserve()?, Port::reserve()?];
     let join = ports.iter().map(Port::url).collect::<Vec<String>>().join(",");
     let is_refused = |name, at: usize| {
         let mut refused = Waiting::start(&path.join(name), name, &ports[at], &join, "")?;
@@ -377,7 +387,8 @@ async fn restoring_every_machine_gives_one_cluster_or_a_refusal_with_advice() ->
 #[tokio::test(flavor = "multi_thread")]
 async fn a_machine_with_old_data_stops_once_a_majority_of_the_restored_cluster_runs() -> Result<()> {
     let directory = TempDir::new()?;
-    let (path, ports) = (directory.path(), [Port::reserve()?, Port::reserve()?]);
+    let path = directory.path();
+    let ports = [Port::reserve()?, Port::reserve()?];
     let join = ports.iter().map(Port::url).collect::<Vec<String>>().join(",");
     let (a, b) = tokio::join!(machine(path, "a", &ports[0], &join), machine(path, "b", &ports[1], &join));
     drop((a?, b?));
@@ -397,7 +408,8 @@ async fn a_machine_with_old_data_stops_once_a_majority_of_the_restored_cluster_r
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_on_a_machine_of_join_that_is_no_member_stops_no_member() -> Result<()> {
     let directory = TempDir::new()?;
-    let (path, ports) = (directory.path(), [Port::reserve()?, Port::reserve()?]);
+    let path = directory.path();
+    let ports = [Port::reserve()?, Port::reserve()?];
     let join = ports.iter().map(Port::url).collect::<Vec<String>>().join(",");
     drop(machine_with(path, "a", &ports[0], &ports[0].url(), &["--cluster-size=1"], "").await?);
     restore_on(path, &["drill", "elsewhere"]).await?;
@@ -417,7 +429,8 @@ async fn the_name_of_a_running_member_is_refused() -> Result<()> {
     let join = ports[..2].iter().map(Port::url).collect::<Vec<String>>().join(",");
     let path = directory.path();
     let (a, b) = tokio::join!(machine(path, "a", &ports[0], &join), machine(path, "b", &ports[1], &join));
-    let (a, b) = (a?, b?);
+    let a = a?;
+    let b = b?;
     let members = voters(&mut a.client().await?, &["a", "b"]).await?;
 
     let impostor = Waiting::start(&path.join("impostor"), "a", &ports[2], &join, "")?;
@@ -431,7 +444,8 @@ async fn the_name_of_a_running_member_is_refused() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn among_formerly_standalone_machines_the_one_with_data_forms_the_cluster() -> Result<()> {
     let directory = TempDir::new()?;
-    let (path, ports) = (directory.path(), [Port::reserve()?, Port::reserve()?]);
+    let path = directory.path();
+    let ports = [Port::reserve()?, Port::reserve()?];
     let join = ports.iter().map(Port::url).collect::<Vec<String>>().join(",");
     Server::start_alone(&path.join("a"), &[])?.client().await?.put("k", "v", None).await?;
     drop(Server::start_alone(&path.join("b"), &[])?);
@@ -497,13 +511,15 @@ async fn the_disk_of_a_lone_member_grows_on_another_of_its_machines() -> Result<
 async fn a_machine_that_waits_for_a_dead_member_names_the_removal() -> Result<()> {
     const REMOVAL: &str = "`cairn member remove z`";
     let directory = tempfile::tempdir()?;
-    let (path, ports) = (directory.path(), [Port::reserve()?, Port::reserve()?, Port::reserve()?]);
+    let path = directory.path();
+    let ports = [Port::reserve()?, Port::reserve()?, Port::reserve()?];
     let join = ports.each_ref().map(Port::url).join(",");
     let start = |name, at| machine(path, name, &ports[at], &join);
     let (x, _y, z) = tokio::try_join!(start("x", 0), start("y", 1), start("z", 2))?;
     drop(z);
 
-    let (socket, log) = (path.join("notify"), path.join("log"));
+    let socket = path.join("notify");
+    let log = path.join("log");
     let manager = tokio::net::UnixDatagram::bind(&socket)?;
     let receive = async |is_wanted: fn(&str) -> bool| {
         let mut bytes = [0; 4096];
@@ -514,7 +530,8 @@ async fn a_machine_that_waits_for_a_dead_member_names_the_removal() -> Result<()
             }
         }
     };
-    let (client, peer) = (Port::reserve()?, Port::reserve()?);
+    let client = Port::reserve()?;
+    let peer = Port::reserve()?;
     let mut flags = testkit::member_flags("new", &path.join("new"), &client.url(), &peer.url(), "");
     flags.retain(|flag| flag != "--initial-cluster=");
     flags.extend([format!("--join={join}"), format!("--log-outputs={}", log.display())]);

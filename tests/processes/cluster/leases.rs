@@ -71,7 +71,8 @@ pub(crate) async fn renew_at(endpoint: &str, lease: i64) -> Result<i64> {
 async fn every_member_renews_and_lists_every_lease() -> Result<()> {
     let cluster = Cluster::start(Plan::of(3)).await?;
     for granted_by in cluster.indexes() {
-        let (key, ttl) = (format!("k{granted_by}"), 600 + granted_by as i64);
+        let key = format!("k{granted_by}");
+        let ttl = 600 + granted_by as i64;
         let (lease, _) = lease_a_key(&mut cluster.client(&[granted_by]).await?, &key, ttl).await?;
         for asked in cluster.indexes() {
             let mut client = cluster.client(&[asked]).await?;
@@ -164,7 +165,8 @@ async fn a_resumed_leader_revokes_no_lease_that_others_renewed() -> Result<()> {
         cluster.pause(leader).with_context(|| cluster.log_tails())?;
         let have_lived = keep_alive(&others[0], &mut leases).await.context("during the pause")?;
         // The leader gets a renewal as it resumes, which it may forward or refuse. The other renewals do not wait for it.
-        let (sleeper, first) = (cluster.endpoint(leader), leases[0].0);
+        let sleeper = cluster.endpoint(leader);
+        let first = leases[0].0;
         let late = tokio::spawn(async move { renew(&mut connect(&[sleeper], TIMEOUT).await?, first).await });
         cluster.resume(leader).with_context(|| cluster.log_tails())?;
         if have_lived && keep_alive(&others[1], &mut leases).await.context("after the pause")? {
@@ -270,9 +272,11 @@ async fn many_leases_expire_on_time_after_a_transfer_and_a_restart() -> Result<(
     // The last lease should be granted before the first expires.
     let shortest = i64::try_from(15 + count / 1_000)?;
     let grants = (0..AT_ONCE).map(async |first| {
-        let (mut client, mut granted) = (client.clone(), Vec::new());
+        let mut client = client.clone();
+        let mut granted = Vec::new();
         for number in (first..count).step_by(AT_ONCE) {
-            let (ttl, asked) = (shortest + (number % 5) as i64, Instant::now());
+            let ttl = shortest + (number % 5) as i64;
+            let asked = Instant::now();
             granted.push((client.lease_grant(ttl, None).await?.id(), (ttl, asked)));
         }
         anyhow::Ok(granted)

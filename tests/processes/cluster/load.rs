@@ -301,7 +301,8 @@ impl Worker {
 
     /// Sends one request. An error means that its outcome is unknown.
     async fn step(&mut self, client: &mut Client) -> Result<()> {
-        let (key, value) = (self.key(), self.value());
+        let key = self.key();
+        let value = self.value();
         match self.rng.below(20) {
             0..=8 => self.put(client, key, value).await,
             9..=13 => self.get(client, key, None).await,

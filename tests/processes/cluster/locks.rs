@@ -123,7 +123,9 @@ async fn check_mutual_exclusion(client: &mut Client) -> Result<usize> {
     let end = client.put("end", "", None).await?.header().context("a header")?.revision();
     let options = WatchOptions::new().with_all_keys().with_start_revision(1);
     let mut watch = client.watch("", Some(options)).await?;
-    let (mut queue, mut inside, mut entered) = (BTreeMap::new(), None::<Vec<u8>>, 0);
+    let mut queue = BTreeMap::new();
+    let mut inside = None::<Vec<u8>>;
+    let mut entered = 0;
     let mut at = 0;
     while at < end {
         let message = tokio::time::timeout(TIMEOUT, watch.message()).await?;
@@ -131,7 +133,8 @@ async fn check_mutual_exclusion(client: &mut Client) -> Result<usize> {
         let mut events = events.events().iter().peekable();
         while let Some(event) = events.next() {
             let kv = event.kv().context("an event has a key")?;
-            let (key, put) = (kv.key_str()?, event.event_type() == EventType::Put);
+            let key = kv.key_str()?;
+            let put = event.event_type() == EventType::Put;
             at = kv.mod_revision();
             if key.strip_prefix(LOCK).is_some_and(|rest| rest.starts_with('/')) {
                 match put {
@@ -266,7 +269,8 @@ async fn observe_leaders(with_etcdctl: bool) -> Result<()> {
     let mut first = Session::new(client_of(&dying).await?, TTL).await?;
     first.client.campaign(ELECTION, "one", first.lease).await?;
     let mut second = Session::new(client_of(&left[0]).await?, DAY).await?;
-    let (mut campaigning, lease) = (second.client.clone(), second.lease);
+    let mut campaigning = second.client.clone();
+    let lease = second.lease;
     let campaign = tokio::spawn(async move { campaigning.campaign(ELECTION, "two", lease).await });
     queued(&mut client, ELECTION, 2).await?;
     let mut observers = [observe(client.clone()).await?, observe(client_of(&left[1]).await?).await?];
@@ -350,7 +354,8 @@ async fn requests_abandoned_without_a_quorum_change_nothing() -> Result<()> {
     for session in [&holder, &other] {
         let mut locking = Session { client: session.client.clone(), lease: session.lease };
         calls.push(tokio::spawn(async move { locking.lock().await.map(drop) }));
-        let (mut campaigning, lease) = (session.client.clone(), session.lease);
+        let mut campaigning = session.client.clone();
+        let lease = session.lease;
         calls.push(tokio::spawn(async move {
             campaigning.campaign(ELECTION, "me", lease).await?;
             Ok(())
@@ -414,7 +419,8 @@ async fn the_lock_command_avoids_a_frozen_endpoint() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_lock_command_stops_its_job_when_the_lock_is_lost() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(1)).await?;
-    let (cairn, endpoints) = (tests::binary().display(), format!("--endpoints {}", cluster.endpoint(0)));
+    let cairn = tests::binary().display();
+    let endpoints = format!("--endpoints {}", cluster.endpoint(0));
     let delete = format!("{cairn} ctl del $ETCD_LOCK_KEY {endpoints}");
     let revoke = format!("{cairn} ctl lease revoke ${{ETCD_LOCK_KEY#*/}} {endpoints}");
     let freeze = format!("kill -STOP {}", cluster.pid(0)?);
@@ -446,7 +452,8 @@ async fn the_lock_command_stops_its_job_when_the_lock_is_lost() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_job_can_clean_up_and_other_processes_continue() -> Result<()> {
     let cluster = Cluster::start(Plan::of(1)).await?;
-    let (cairn, endpoints) = (tests::binary().display(), format!("--endpoints {}", cluster.endpoint(0)));
+    let cairn = tests::binary().display();
+    let endpoints = format!("--endpoints {}", cluster.endpoint(0));
     let job = format!(
         "trap \"/bin/echo cleaned up; exit\" TERM; {cairn} ctl del $ETCD_LOCK_KEY {endpoints}; sleep 60"
     );
@@ -476,7 +483,8 @@ async fn the_job_of_a_lock_reads_the_terminal_and_gets_its_signals() -> Result<(
     let job =
         r#"trap "echo interrupted; exit 7" INT; printf "[y/N] "; read answer </dev/tty; echo "got $answer""#;
     let lock = format!("cairn lock --endpoints {} --ttl {DAY} name -- sh -c '{job}'", cluster.endpoint(0));
-    let (ctrl_c, ctrl_z) = ('\x03', '\x1a');
+    let ctrl_c = '\x03';
+    let ctrl_z = '\x1a';
     for (after, typed, end) in [
         ("", "yes\n".to_owned(), "got yes\nstatus 0\n"),
         ("", ctrl_c.to_string(), "status 7\n"),
@@ -523,7 +531,8 @@ async fn the_loss_of_one_member_of_three_stops_no_job() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_without_a_job_and_a_leader_exit_when_their_key_is_deleted() -> Result<()> {
     let cluster = Cluster::start(Plan::of(1)).await?;
-    let (cairn, endpoints) = (tests::binary().display(), format!("--endpoints {}", cluster.endpoint(0)));
+    let cairn = tests::binary().display();
+    let endpoints = format!("--endpoints {}", cluster.endpoint(0));
     for (command, loss) in [("lock name", "the lock is lost"), ("elect name me", "the leadership is lost")] {
         let delete = format!("read key; {cairn} ctl del $key {endpoints}; cat");
         crate::commands::run(&format!("cairn {command} {endpoints} > >({delete})"))?.fails_with(loss)?;
@@ -560,7 +569,8 @@ async fn a_campaign_that_waits_at_two_members_wins_with_its_value_and_lease() ->
     let Session { mut client, lease: first } = Session::new(cluster.client(&[0]).await?, DAY).await?;
     client.campaign(ELECTION, "first", first).await?;
     let lease = client.lease_grant(DAY, None).await?.id();
-    let (key, mut calls) = (format!("{ELECTION}/{lease:x}"), Vec::new());
+    let key = format!("{ELECTION}/{lease:x}");
+    let mut calls = Vec::new();
     for (member, version) in [(0, 1), (1, 2)] {
         let mut caller = cluster.client(&[member]).await?;
         calls.push(tokio::spawn(async move { caller.campaign(ELECTION, "second", lease).await }));

@@ -31,7 +31,8 @@ async fn log_in_here_and_read_there(tokens: &str) -> Result<()> {
         let name = format!("user-{round}");
         root.user_add(&name, "secret", None).await?;
         root.user_grant_role(&name, "reader").await?;
-        let (here, there) = (round % 3, (round + 1 + round / 3 % 2) % 3);
+        let here = round % 3;
+        let there = (round + 1 + round / 3 % 2) % 3;
         let login = AuthenticateRequest { name, password: "secret".into() };
         let token = AuthClient::new(channels[here].clone()).authenticate(login).await?.into_inner().token;
         for serializable in [true, false] {

@@ -57,7 +57,8 @@ async fn every_member_refuses_invalid_changes_with_etcds_messages() -> Result<()
         // cannot be used.
         let [nowhere, elsewhere] = [3, 4].map(|port| format!("http://127.0.0.1:{}", port + 2 * number));
         let mut client = cluster.client(&[through]).await?;
-        let (own, other) = (cluster.id(through), cluster.id(cluster.others(through)[0]));
+        let own = cluster.id(through);
+        let other = cluster.id(cluster.others(through)[0]);
         let taken = cluster.advertised_peer(cluster.others(through)[0]);
 
         for url in ["", "nowhere", "http://127.0.0.1", "http://127.0.0.1:1/path"] {
@@ -352,7 +353,8 @@ async fn peer_paths_are_served_over_http() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3)).await?;
     let leader = cluster.leader().await?;
     let follower = cluster.others(leader)[0];
-    let (leads, follows) = (port(&cluster.peer_endpoint(leader))?, port(&cluster.peer_endpoint(follower))?);
+    let leads = port(&cluster.peer_endpoint(leader))?;
+    let follows = port(&cluster.peer_endpoint(follower))?;
 
     let members = get(follows, "/members")?;
     let id = cluster.client(&[leader]).await?.status().await?.header().context("a header")?.cluster_id();

@@ -246,7 +246,9 @@ pub(crate) async fn start_as(cluster: &mut Cluster, index: usize, to: System) ->
 /// Migrates all members in place, to Cairn or back, and does on each machine what the command asks for.
 async fn move_all(cluster: &mut Cluster, directory: &std::path::Path, to: System) -> Result<()> {
     let file = |name: &str| directory.join(name).display().to_string();
-    let (ca, certificate, key) = (file("ca.crt"), file("root.crt"), file("root.key"));
+    let ca = file("ca.crt");
+    let certificate = file("root.crt");
+    let key = file("root.key");
     let mut flags = vec!["--dry-run=false", "--user=root:secret", "--cacert", &ca, "--cert", &certificate];
     flags.extend(["--key", &key]);
     if to != Cairn {

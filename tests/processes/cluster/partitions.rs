@@ -188,7 +188,8 @@ async fn random_faults_lose_nothing() -> Result<()> {
     load.progress(WRITES).await?;
     let mut stopped = None;
     for _ in 0..turns {
-        let (index, other) = (rng.below(3) as usize, rng.below(3) as usize);
+        let index = rng.below(3) as usize;
+        let other = rng.below(3) as usize;
         match rng.below(10) {
             0 | 1 if stopped.is_none() => {
                 cluster.kill(index)?;

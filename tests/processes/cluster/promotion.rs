@@ -28,8 +28,8 @@ fn join(cluster: &mut Cluster, member: usize, directory: &Path) -> Result<Server
 
 /// The same, with `host` in `--join`.
 fn join_as(cluster: &mut Cluster, member: usize, directory: &Path, host: &str) -> Result<Server> {
-    let (directory, secret) =
-        (cluster.directory().join(directory), cluster.flags_mut().last().unwrap().clone());
+    let directory = cluster.directory().join(directory);
+    let secret = cluster.flags_mut().last().unwrap().clone();
     Server::start_configured(&directory, |client, peer| {
         let flags = [
             format!("--name=joiner --data-dir={} {secret}", directory.display()),
@@ -123,7 +123,8 @@ async fn a_planned_promotion_loses_nothing_and_old_members_become_replicas() -> 
     let mut seen = watch.message().await?.unwrap().events().last().unwrap().kv().unwrap().mod_revision();
 
     promote(&cluster, standby, "--planned", (true, "Nothing was lost"))?;
-    let (last, mut client) = (writer.await?, cluster.client(&[standby]).await?);
+    let last = writer.await?;
+    let mut client = cluster.client(&[standby]).await?;
     assert_eq!(client.put("key/new", "1", None).await?.header().unwrap().revision(), last + 1);
     assert_eq!(client.get("key/1", Some(GetOptions::new().with_revision(2))).await?.kvs().len(), 1);
     while seen <= last {
@@ -169,7 +170,8 @@ async fn a_planned_promotion_loses_nothing_and_old_members_become_replicas() -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_follow_and_join_a_promoted_replica_without_a_snapshot() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
-    let (standby, sibling) = (cluster.add_replica(&[0]).await?, cluster.add_replica(&[0]).await?);
+    let standby = cluster.add_replica(&[0]).await?;
+    let sibling = cluster.add_replica(&[0]).await?;
     cluster.client(&[sibling]).await?.put("key", "1", None).await?;
     // Both have the fence then, however slow they are.
     promote(&cluster, standby, "--planned --fence-only", (true, "fenced at revision 2"))?;
@@ -289,11 +291,12 @@ async fn status_names_two_sides_that_accept_writes() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fence_holds_across_restarts_and_stops_expiry_until_it_is_reverted() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
-    let (one, other) = (cluster.add_replica(&[0]).await?, cluster.add_replica(&[0]).await?);
+    let one = cluster.add_replica(&[0]).await?;
+    let other = cluster.add_replica(&[0]).await?;
     let mut client = cluster.client(&[0]).await?;
     // Neither may expire before the fence is raised.
-    let (lease, longer) =
-        (client.lease_grant(15, None).await?.id(), client.lease_grant(17, None).await?.id());
+    let lease = client.lease_grant(15, None).await?.id();
+    let longer = client.lease_grant(17, None).await?.id();
     client.put("leased", "1", Some(PutOptions::new().with_lease(lease))).await?;
     promote(&cluster, one, "--planned --fence-only", (true, "fenced at revision 2"))?;
     promote(&cluster, other, "--planned", (false, "fenced for the promotion of replica m1"))?;
@@ -331,7 +334,8 @@ async fn a_fence_holds_across_restarts_and_stops_expiry_until_it_is_reverted() -
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_promotions_leave_one_leader_with_all_writes() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
-    let (one, other) = (cluster.add_replica(&[0]).await?, cluster.add_replica(&[0]).await?);
+    let one = cluster.add_replica(&[0]).await?;
+    let other = cluster.add_replica(&[0]).await?;
     cluster.terminate(one).await?;
     let copy = cluster.expect_replica(&[0])?;
     Command::new("cp")
@@ -377,7 +381,8 @@ async fn only_writer(cluster: &Cluster, first: usize) -> Result<usize> {
 async fn the_source_and_other_replicas_refuse_a_second_promotion() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
     let upper = cluster.add_replica(&[0]).await?;
-    let (lower, sibling) = (cluster.add_replica(&[upper]).await?, cluster.add_replica(&[upper]).await?);
+    let lower = cluster.add_replica(&[upper]).await?;
+    let sibling = cluster.add_replica(&[upper]).await?;
     until_it_knows(&cluster, lower, sibling).await?;
     cluster.kill(0)?;
     promote(&cluster, lower, "--failover", (true, "The last revision from the source"))?;
@@ -394,7 +399,8 @@ async fn the_source_and_other_replicas_refuse_a_second_promotion() -> Result<()>
 
 /// Waits until the replica `at` has the peer URL of `other` on its disk.
 async fn until_it_knows(cluster: &Cluster, at: usize, other: usize) -> Result<()> {
-    let (record, url) = (cluster.data_directory(at).join("member/replica"), cluster.advertised_peer(other));
+    let record = cluster.data_directory(at).join("member/replica");
+    let url = cluster.advertised_peer(other);
     let knows = async || std::fs::read_to_string(&record).ok()?.contains(&format!("\"{url}\"")).then_some(());
     wait_for("it has learned its sibling", knows).await
 }
@@ -402,7 +408,8 @@ async fn until_it_knows(cluster: &Cluster, at: usize, other: usize) -> Result<()
 #[tokio::test(flavor = "multi_thread")]
 async fn only_one_replica_of_a_lost_cluster_is_promoted() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(2)).await?;
-    let (running, down) = (cluster.add_replica(&[0]).await?, cluster.add_replica(&[0]).await?);
+    let running = cluster.add_replica(&[0]).await?;
+    let down = cluster.add_replica(&[0]).await?;
     let standby = cluster.add_replica(&[1]).await?;
     for (at, other) in [(standby, running), (standby, down), (down, standby)] {
         until_it_knows(&cluster, at, other).await?;
@@ -426,7 +433,8 @@ async fn only_one_replica_of_a_lost_cluster_is_promoted() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_move_replicas_of_the_old_members_follow_the_new_ones_and_a_tree_stays() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
-    let (standby, upper) = (cluster.add_replica(&[0]).await?, cluster.add_replica(&[0]).await?);
+    let standby = cluster.add_replica(&[0]).await?;
+    let upper = cluster.add_replica(&[0]).await?;
     let lower = cluster.add_replica(&[upper, 0]).await?;
     // This one knows the member by another name than its peer URL.
     let aliased = cluster.expect_replica(&[0])?;
@@ -438,7 +446,8 @@ async fn after_a_move_replicas_of_the_old_members_follow_the_new_ones_and_a_tree
     let follows = async |cluster: &Cluster, at: usize, source: usize| {
         let is_shown = async || {
             let id = cluster.client(&[source]).await.ok()?.status().await.ok()?.header()?.member_id();
-            let (own, ending) = (format!("{{replica=\"m{at}\""), format!("source_id=\"{id:x}\"}} 1"));
+            let own = format!("{{replica=\"m{at}\"");
+            let ending = format!("source_id=\"{id:x}\"}} 1");
             let is_current =
                 |line: &str| line.starts_with("cairn_replica_current") && line.ends_with(&ending);
             page(cluster, at, "/metrics")?

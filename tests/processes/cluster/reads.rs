@@ -145,7 +145,8 @@ impl AtRevision {
     /// Sends the request to `endpoint`. A snapshot must contain `value`.
     async fn send(self, endpoint: String, revision: i64, value: &str) -> Result<()> {
         let channel = Endpoint::from_shared(endpoint)?.connect().await?;
-        let (mut kv, mut maintenance) = (KvClient::new(channel.clone()), MaintenanceClient::new(channel));
+        let mut kv = KvClient::new(channel.clone());
+        let mut maintenance = MaintenanceClient::new(channel);
         let range = RangeRequest { key: "k".into(), revision, serializable: true, ..Default::default() };
         match self {
             Self::Range => ensure!(kv.range(range).await?.into_inner().kvs[0].value == value),
@@ -246,10 +247,12 @@ async fn only_the_listed_rpcs_are_served_without_the_leader() -> Result<()> {
     client.lease_grant(600, None).await?;
 
     let channel = Endpoint::from_shared(cluster.endpoint(alone))?.connect().await?;
-    let (kv, lease) = (KvClient::new(channel.clone()), LeaseClient::new(channel.clone()));
-    let (members, maintenance) =
-        (ClusterClient::new(channel.clone()), MaintenanceClient::new(channel.clone()));
-    let (auth, election) = (AuthClient::new(channel.clone()), ElectionClient::new(channel.clone()));
+    let kv = KvClient::new(channel.clone());
+    let lease = LeaseClient::new(channel.clone());
+    let members = ClusterClient::new(channel.clone());
+    let maintenance = MaintenanceClient::new(channel.clone());
+    let auth = AuthClient::new(channel.clone());
+    let election = ElectionClient::new(channel.clone());
     let range = |serializable| RangeRequest { key: "k".into(), serializable, ..Default::default() };
     let read = |serializable| RequestOp { request: Some(Operation::RequestRange(range(serializable))) };
     let was_old = Compare {
@@ -267,7 +270,8 @@ async fn only_the_listed_rpcs_are_served_without_the_leader() -> Result<()> {
     let mut calls = tokio::task::JoinSet::new();
     macro_rules! call {
         ($by:expr, $name:literal, $client:ident.$method:ident($request:expr)) => {{
-            let (mut client, mut request) = ($client.clone(), tonic::Request::new($request));
+            let mut client = $client.clone();
+            let mut request = tonic::Request::new($request);
             request.set_timeout(if $by == By::Member { TIMEOUT } else { UNANSWERED });
             calls.spawn(async move { ($name, $by, client.$method(request).await.map(drop)) });
         }};

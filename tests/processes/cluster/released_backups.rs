@@ -23,7 +23,8 @@ async fn back_up(binary: &Path, directory: &Path, flags: &[String]) -> Result<(i
     process.ready()?;
     let mut client = Client::connect([member.client.url()], None).await?;
     let ask = |line: &str| run(binary, directory, &format!("{line} --endpoints {}", member.client.url()));
-    let (mut revision, mut full) = (0, 0);
+    let mut revision = 0;
+    let mut full = 0;
     for name in ["early", "late"] {
         let tenant = format!("tenant set {name} --prefix /{name}/ --quota 9MiB --user {name}");
         wait_for("a tenant", async || ask(&tenant).ok()).await?;
@@ -70,7 +71,8 @@ async fn a_restore_equals_that_of_the_last_release() -> Result<()> {
         }
         let (full, index) = back_up(&released, directory, &flags).await?;
         // The commands that a restore prints for the other members name the index too.
-        let (base, later) = (format!("--at={full} --index={index}"), format!("--at={}", full + 20));
+        let base = format!("--at={full} --index={index}");
+        let later = format!("--at={}", full + 20);
         for choice in ["", &base, &later, "--bump-revision=0 --compression=zstd"] {
             let restore = |binary: &Path| -> Result<_> {
                 run(binary, directory, &format!("restore {url} --key-file=key --data-dir=new {choice}"))?;
@@ -96,7 +98,8 @@ async fn the_last_release_reads_backups_to_which_a_stopping_follower_has_added()
     let released =
         PathBuf::from(std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?);
     let temporary = tempfile::tempdir()?;
-    let (directory, url) = (temporary.path(), format!("file://{}/backups", temporary.path().display()));
+    let directory = temporary.path();
+    let url = format!("file://{}/backups", temporary.path().display());
     let plan = Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) };
     let mut cluster = Cluster::start(plan.flags(&["--backup-url", &url])).await?;
     let now = format!("backup now --endpoints {}", cluster.endpoint(0));

@@ -113,7 +113,8 @@ async fn until_blocked(cluster: &Cluster, at: usize, is_blocked: bool) -> Result
 fn begin_as_fbcf692(data: &Path) -> Result<()> {
     const FIXTURE: &str =
         include_str!("../../../crates/member/server/tests/fixtures/repair-fbcf692/leaving/repair.json");
-    let (path, mut record) = (data.join("repair.json"), serde_json::from_str::<serde_json::Value>(FIXTURE)?);
+    let path = data.join("repair.json");
+    let mut record = serde_json::from_str::<serde_json::Value>(FIXTURE)?;
     let own: serde_json::Value = serde_json::from_slice(&fs::read(data.join("member/repair.json"))?)?;
     for field in ["cluster", "member", "peer_urls", "others"] {
         record[field] = own[field].clone();
@@ -394,8 +395,8 @@ async fn a_removed_member_stays_out_until_its_address_is_added() -> Result<()> {
     ensure!(cluster.log(2).contains("`cairn member add NAME"), "{}", cluster.log_tails());
     ensure!(roles(&cluster, 0).await? == (2, 0) && evidence(cluster.data_directory(2))?.is_empty());
 
-    let (mut client, learner) =
-        (cluster.client(&[0]).await?, etcd_client::MemberAddOptions::new().with_is_learner());
+    let mut client = cluster.client(&[0]).await?;
+    let learner = etcd_client::MemberAddOptions::new().with_is_learner();
     // As in etcd, a member is added only after the others have been connected for five seconds.
     let add = async || match client.member_add([cluster.advertised_peer(2)], Some(learner.clone())).await {
         Err(error) if error.to_string().contains("unhealthy cluster") => None,
@@ -614,8 +615,8 @@ async fn an_emptied_member_is_repaired_and_the_only_copy_of_the_data_is_not() ->
         let mut cluster = cluster(3).await?;
         write(&cluster).await?;
         for (index, other) in [(2, 0), (2, 1), (1, 0)] {
-            let (path, key) =
-                (cluster.data_directory(index).join("member/directory-ids"), cluster.id(other).to_string());
+            let path = cluster.data_directory(index).join("member/directory-ids");
+            let key = cluster.id(other).to_string();
             wait_for("they have met", async || {
                 fs::read_to_string(&path).ok().filter(|ids| ids.contains(&key))
             })

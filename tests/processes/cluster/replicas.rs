@@ -62,7 +62,8 @@ fn files(directory: &Path) -> Vec<(String, u32)> {
 
 /// Starts a process that must exit with these words in its log, and leave its directory as it is.
 pub(crate) async fn refuses_to_start(cluster: &mut Cluster, at: usize, words: &str) -> Result<()> {
-    let (before, logged) = (files(cluster.data_directory(at)), cluster.log(at).len());
+    let before = files(cluster.data_directory(at));
+    let logged = cluster.log(at).len();
     cluster.start_member(at)?;
     ensure!(cluster.ended(at).await?.code() == Some(1));
     ensure!(cluster.log(at)[logged..].contains(words), "{words} is missing: {}", cluster.log_tails());
@@ -148,7 +149,8 @@ async fn a_replica_of_a_replica_serves_every_kind_of_request() -> Result<()> {
 async fn writes_and_logins_keep_the_identity_of_their_caller() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1).flags(&["--bcrypt-cost=4"])).await?;
     let replica = cluster.add_replica(&[0]).await?;
-    let (mut anonymous, endpoints) = (cluster.client(&[replica]).await?, cluster.endpoints(&[replica]));
+    let mut anonymous = cluster.client(&[replica]).await?;
+    let endpoints = cluster.endpoints(&[replica]);
     for name in ["root", "ann"] {
         anonymous.user_add(name, "password", None).await?;
         anonymous.role_add(name).await?;
@@ -286,9 +288,11 @@ async fn a_source_keeps_the_log_for_a_silent_replica_while_that_is_smaller_than_
 async fn writes_at_a_replica_outlast_a_rolling_restart_of_the_members() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(3).flags(&["--replica-max-lag=60s"])).await?;
     let replica = cluster.add_replica(&[0, 1, 2]).await?;
-    let (running, mut writers) = (tokio::sync::watch::Sender::new(()), tokio::task::JoinSet::new());
+    let running = tokio::sync::watch::Sender::new(());
+    let mut writers = tokio::task::JoinSet::new();
     for _ in 0..4 {
-        let (mut client, running) = (cluster.client_within(&[replica], TIMEOUT).await?, running.subscribe());
+        let mut client = cluster.client_within(&[replica], TIMEOUT).await?;
+        let running = running.subscribe();
         writers.spawn(async move {
             while running.has_changed().is_ok() {
                 client.put("key", "", None).await?;
@@ -360,7 +364,8 @@ async fn directories_of_the_first_release_open_also_in_the_middle_of_a_handover(
 async fn another_incarnation_another_history_and_a_source_cycle_are_refused() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1).flags(&["--replica-max-lag=1s"])).await?;
     let replica = cluster.add_replica(&[0]).await?;
-    let (data, image) = (cluster.data_directory(0).to_owned(), cluster.directory().join("image"));
+    let data = cluster.data_directory(0).to_owned();
+    let image = cluster.directory().join("image");
     let copy = |from: &Path, to: &Path| Command::new("cp").arg("-a").args([from, to]).status();
     cluster.terminate(0).await?;
     copy(&data, &image)?;
@@ -420,7 +425,8 @@ async fn another_incarnation_another_history_and_a_source_cycle_are_refused() ->
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_settings_are_refused_and_change_nothing() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(2)).await?;
-    let (replica, secret) = (cluster.expect_replica(&[0])?, cluster.flags_mut().pop().unwrap());
+    let replica = cluster.expect_replica(&[0])?;
+    let secret = cluster.flags_mut().pop().unwrap();
     refuses_to_start(&mut cluster, replica, "does not accept this replica's credentials").await?;
     let wrong = cluster.directory().join("wrong");
     std::fs::write(&wrong, "the-secret-of-another-cluster")?;
@@ -503,7 +509,8 @@ async fn a_learner_serves_watches_and_linearizable_reads_with_its_flag() -> Resu
 async fn a_replica_whose_data_differ_fetches_them_again() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
     let replica = cluster.add_replica(&[0]).await?;
-    let (data, image) = (cluster.data_directory(0).to_owned(), cluster.directory().join("image"));
+    let data = cluster.data_directory(0).to_owned();
+    let image = cluster.directory().join("image");
     cluster.terminate(0).await?;
     Command::new("cp").arg("-a").args([&data, &image]).status()?;
     // Two histories that differ in one value. Their last entries are equal, so the log shows nothing.

@@ -215,7 +215,8 @@ async fn all_machines_wait_while_the_first_cannot_read_the_backups() -> Result<(
     site.run_and_lose(0, &[], "1").await?;
     fs::rename(site.path("backups"), site.path("away"))?;
     let join = format!("--join={},{}", site.machines[0].advertised(), site.machines[1].advertised());
-    let (_a, b) = (site.launch(0, &[FLAG, &join]).spawn()?, site.launch(1, &[FLAG, &join]).spawn()?);
+    let _a = site.launch(0, &[FLAG, &join]).spawn()?;
+    let b = site.launch(1, &[FLAG, &join]).spawn()?;
     site.status(0, "waiting to restore the newest backup: cannot read").await?;
     site.status(1, "is reading the backups").await?;
     fs::rename(site.path("away"), site.path("backups"))?;
@@ -299,7 +300,8 @@ async fn an_empty_cluster_needs_a_writable_store_in_which_no_machine_sees_backup
 
 #[tokio::test]
 async fn a_single_member_of_an_existing_cluster_restores_or_waits() -> Result<()> {
-    let (site, flags) = (Site::new(&["a"])?, [FLAG, "--initial-cluster-state=existing"]);
+    let site = Site::new(&["a"])?;
+    let flags = [FLAG, "--initial-cluster-state=existing"];
     logs(&site.launch(0, &flags).spawn()?, "forbids creating an empty cluster").await?;
     site.run_and_lose(0, &[FLAG], "1").await?;
     assert_eq!(site.run_and_lose(0, &flags, "2").await?.0, "1");

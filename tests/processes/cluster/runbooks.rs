@@ -40,7 +40,8 @@ fn etcdctl(cluster: &Cluster, at: usize, arguments: &[&str]) -> Result<String> {
 /// A cluster, and a snapshot that lacks its last key.
 async fn cluster_with_snapshot(size: usize, flags: &[&str]) -> Result<(Cluster, PathBuf)> {
     let cluster = Cluster::start(Plan::of(size).flags(flags)).await?;
-    let (mut client, snapshot) = (cluster.client(&[0]).await?, cluster.directory().join("snapshot.db"));
+    let mut client = cluster.client(&[0]).await?;
+    let snapshot = cluster.directory().join("snapshot.db");
     for key in 0..KEYS {
         client.put(format!("key{key}"), "saved", None).await?;
     }
@@ -64,7 +65,8 @@ async fn expect_keys(cluster: &mut Cluster, members: &[usize], keys: i64) -> Res
 
 /// Adds a member with `etcdctl`, and starts it with the members that this prints. Returns its ID.
 fn add_and_start(cluster: &mut Cluster, through: usize, index: usize, flags: &[&str]) -> Result<String> {
-    let (name, url) = (format!("m{index}"), cluster.advertised_peer(index));
+    let name = format!("m{index}");
+    let url = cluster.advertised_peer(index);
     let added = etcdctl(cluster, through, &[&["member", "add", &name, "--peer-urls", &url], flags].concat())?;
     let members =
         added.lines().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")).context("no members")?;
@@ -90,7 +92,8 @@ async fn etcd_restore_a_cluster() -> Result<()> {
     let mut starts = Vec::new();
     for index in ALL {
         cluster.kill(index)?;
-        let (name, peer) = (format!("n{index}"), cluster.advertised_peer(index));
+        let name = format!("n{index}");
+        let peer = cluster.advertised_peer(index);
         run(tool("etcdutl")?
             .current_dir(cluster.directory())
             .args(["snapshot", "restore"])
@@ -181,7 +184,8 @@ async fn openshift_restore_after_member_is_moved_away() -> Result<()> {
         fs::rename(data.join("member"), cluster.directory().join(format!("backup-of-m{index}")))?;
         ensure!(fs::read_dir(&data)?.count() == 0, "something stands beside `member`");
     }
-    let (data, url) = (cluster.data_directory(0).to_owned(), cluster.advertised_peer(0));
+    let data = cluster.data_directory(0).to_owned();
+    let url = cluster.advertised_peer(0);
     run(tool("etcdutl")?
         .args(["snapshot", "restore"])
         .arg(&snapshot)
@@ -232,7 +236,8 @@ async fn etcd_move_a_directory_and_change_the_address() -> Result<()> {
         run(Command::new("cp").arg("-R").arg(cluster.data_directory(index)).arg(&moved))?;
         cluster.set_data_directory(index, &moved);
         if changes_address {
-            let (url, id) = (cluster.change_peer_port(index)?, format!("{:x}", cluster.id(index)));
+            let url = cluster.change_peer_port(index)?;
+            let id = format!("{:x}", cluster.id(index));
             etcdctl(&cluster, 0, &["member", "update", &id, "--peer-urls", &url])?;
         }
         cluster.start_member(index)?;

@@ -58,7 +58,8 @@ async fn remove(client: &mut Client, id: u64) -> Result<()> {
 async fn a_removed_member_joins_again_only_with_another_token() -> Result<()> {
     let machines = Machines::new()?;
     let a = machines.start_a().await?;
-    let (b, mut client) = (machines.start_b("first").await?, a.client().await?);
+    let b = machines.start_b("first").await?;
+    let mut client = a.client().await?;
     let removed = voters(&mut client, &["a", "b"]).await?[1];
     remove(&mut client, removed).await?;
     b.fails().await?;
@@ -85,7 +86,8 @@ async fn a_removed_member_joins_again_only_with_another_token() -> Result<()> {
 async fn the_data_of_a_removed_member_stay_while_they_may_be_the_last_copy() -> Result<()> {
     let machines = Machines::new()?;
     let a = machines.start_a().await?;
-    let (b, mut client) = (machines.start_b("first").await?, a.client().await?);
+    let b = machines.start_b("first").await?;
+    let mut client = a.client().await?;
     let removed = voters(&mut client, &["a", "b"]).await?[1];
     remove(&mut client, removed).await?;
     b.fails().await?;

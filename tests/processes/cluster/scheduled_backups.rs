@@ -327,9 +327,11 @@ async fn the_backups_have_every_acknowledged_write_if_the_leaders_stop_costs_the
     let mut cluster = Cluster::start(plan.flags(&["--backup-url", &url])).await?;
     let endpoint = cluster.endpoint(0);
     wait_for("a backup", async || cairn(&["backup", "now", "--endpoints", &endpoint]).ok()).await?;
-    let (acknowledged, mut writers) = (Arc::new(AtomicI64::new(0)), JoinSet::new());
+    let acknowledged = Arc::new(AtomicI64::new(0));
+    let mut writers = JoinSet::new();
     for member in cluster.indexes() {
-        let (mut client, highest) = (cluster.client(&[member]).await?, Arc::clone(&acknowledged));
+        let mut client = cluster.client(&[member]).await?;
+        let highest = Arc::clone(&acknowledged);
         writers.spawn(async move {
             while let Ok(put) = client.put("key", "", None).await {
                 highest.fetch_max(put.header().map_or(0, |header| header.revision()), Ordering::Relaxed);

@@ -128,8 +128,8 @@ async fn an_unstarted_learner_is_not_queried_about_the_next_learner() -> Result<
     let flags = ["--max-learners=2", "--strict-reconfig-check=false"];
     let mut cluster = start(plan(&[Cairn]).flags(&flags)).await?;
     let silent = TcpListener::bind("127.0.0.1:0")?;
-    let (url, learner) =
-        (format!("http://{}", silent.local_addr()?), MemberAddOptions::new().with_is_learner());
+    let url = format!("http://{}", silent.local_addr()?);
+    let learner = MemberAddOptions::new().with_is_learner();
     cluster.client(&[0]).await?.member_add([url], Some(learner)).await?;
     cluster.add(Cairn, true).await?;
     cluster.kill(0)?;

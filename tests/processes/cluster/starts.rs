@@ -56,7 +56,8 @@ impl Dialer {
     }
 
     async fn greeting(self, protocols: Option<&'static [&'static str]>) -> Result<()> {
-        let (mut stream, mut head) = (self.dial(protocols).await?, [0; TYPE_AT + 1]);
+        let mut stream = self.dial(protocols).await?;
+        let mut head = [0; TYPE_AT + 1];
         stream.write_all(PREFACE).await?;
         stream.read_exact(&mut head).await?;
         ensure!(head[TYPE_AT] == SETTINGS, "{head:?}");

@@ -219,12 +219,15 @@ async fn identically_configured_etcd_clusters_are_told_apart() -> Result<()> {
 #[ignore = "needs time"]
 async fn a_standbys_problems_are_seen_at_a_member_and_a_read_replica_fails_no_check() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(plan(System::Cairn, 1)).await?;
-    let (at, files) = (cluster.endpoints(&[0]), cluster.directory().to_owned());
+    let at = cluster.endpoints(&[0]);
+    let files = cluster.directory().to_owned();
     // They expire within a day.
     certificates(&files);
-    let (files, closed) = (files.display(), tests::Port::reserve()?);
+    let files = files.display();
+    let closed = tests::Port::reserve()?;
     let mut add = async |source, more: &[&str]| {
-        let (index, usual) = (cluster.expect_replica(&[source])?, cluster.flags_mut().len());
+        let index = cluster.expect_replica(&[source])?;
+        let usual = cluster.flags_mut().len();
         let listen = format!("--listen-client-urls={},https://127.0.0.1:0", cluster.endpoint(index));
         let tls =
             [listen, format!("--cert-file={files}/member.crt"), format!("--key-file={files}/member.key")];
@@ -238,10 +241,8 @@ async fn a_standbys_problems_are_seen_at_a_member_and_a_read_replica_fails_no_ch
     let page = says("status", &at, 0, "[warning: CertificateExpires]").await?;
     ensure!(!page.contains("Standby"), "{page}");
 
-    let (url, list) = (
-        format!("--advertise-client-urls={}", closed.url()),
-        format!("--client-crl-file={files}/revoked.crl"),
-    );
+    let url = format!("--advertise-client-urls={}", closed.url());
+    let list = format!("--client-crl-file={files}/revoked.crl");
     let standby =
         add(reader, &["--name=m0", &url, &list, &format!("--trusted-ca-file={files}/ca.crt")]).await?;
     for words in [
@@ -271,8 +272,8 @@ async fn a_standbys_problems_are_seen_at_a_member_and_a_read_replica_fails_no_ch
 #[ignore = "needs time"]
 async fn a_silent_standby_is_no_problem_and_a_promoted_one_reports_its_backups() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(plan(System::Cairn, 1)).await?;
-    let (silent, files) =
-        (TcpListener::bind("127.0.0.1:0").await?, cluster.directory().display().to_string());
+    let silent = TcpListener::bind("127.0.0.1:0").await?;
+    let files = cluster.directory().display().to_string();
     std::fs::write(format!("{files}/key"), "k".repeat(64))?;
     std::fs::create_dir(format!("{files}/backups"))?;
     cluster.flags_mut().extend([
@@ -307,7 +308,8 @@ async fn each_outage_is_one_entry(systems: [System; 3], binary: Option<std::path
     cluster.set_binary(1, binary);
     cluster.indexes().try_for_each(|index| cluster.start_member(index))?;
     cluster.ready().await?;
-    let (at, client) = (cluster.endpoints(&[0]), cluster.client(&[0]).await?);
+    let at = cluster.endpoints(&[0]);
+    let client = cluster.client(&[0]).await?;
     let is_refused = async || {
         let error = put(&mut client.clone(), "big", &"x".repeat(200_000)).await.err()?;
         error.to_string().contains("space exceeded").then_some(())

@@ -38,7 +38,8 @@ async fn write_until_killed(server: Server) -> Result<(tests::Stopped, Vec<Strin
     let acknowledged = Arc::new(Mutex::new(Vec::new()));
     let mut clients = Vec::new();
     for number in 0..8 {
-        let (mut client, stop) = (server.client().await?, Arc::clone(&stop));
+        let mut client = server.client().await?;
+        let stop = Arc::clone(&stop);
         let acknowledged = Arc::clone(&acknowledged);
         clients.push(tokio::spawn(async move {
             for turn in 0.. {
@@ -135,7 +136,9 @@ async fn cairn_starts_on_a_directory_restored_by_etcdutl() -> Result<()> {
     let etcd = System::LaterEtcd.binary()?;
     let directory = tempfile::tempdir()?;
     let path = |name: &str| directory.path().join(name).to_string_lossy().into_owned();
-    let (backup, first, second) = (path("backup"), path("first"), path("second"));
+    let backup = path("backup");
+    let first = path("first");
+    let second = path("second");
     let server = Server::start_etcd(Path::new(&first), &[])?;
     let mut client = server.client().await?;
     for number in 0..20 {

@@ -255,7 +255,8 @@ async fn a_stored_overlap_is_kept_and_status_names_the_remedy() -> Result<()> {
         ensure!(role()?.contains("(prefix /cp1)"), "{line}");
     }
     cairn("tenant set cp11 --prefix /cp11/ --quota 1MiB")?.fails_with("covers the prefix /cp11/")?;
-    let (status, step) = (cairn("status")?.out, "tenant set cp1 --prefix /cp1/");
+    let status = cairn("status")?.out;
+    let step = "tenant set cp1 --prefix /cp1/";
     ensure!(status.contains("TenantsOverlap") && status.contains(step), "{status}");
     cairn(step)?.ok()?;
     ensure!(role()?.contains("(prefix /cp1/)") && !role()?.contains("(prefix /cp1)"));
@@ -323,7 +324,8 @@ async fn bad_input_changes_nothing() -> Result<()> {
     cairn("tenant set shop --prefix /shop/ --quota 1MiB --user shop")?.ok()?;
     let state =
         || Ok::<_, anyhow::Error>((cairn("tenant list")?.ok()?, auth_revision(cairn("ctl auth status")?)?));
-    let (before, files) = (state()?, directory.path().display());
+    let before = state()?;
+    let files = directory.path().display();
     for (line, message) in [
         ("set a/b --prefix /a/ --quota 1MiB --user new", "the name of a tenant must have"),
         ("set --prefix /a/ --quota 1MiB", "needs one name"),
@@ -414,7 +416,8 @@ async fn one_command_brings_back_a_namespace_that_was_deleted_several_compaction
         r#"{"apiVersion":"v1","kind":"Any","metadata":{"deletionTimestamp":"2026-01-01T00:00:00Z"}}"#;
     let directory = tempfile::tempdir()?;
     let server = keeping_history(directory.path(), &[]).await?;
-    let (cairn, client) = (at(server.endpoint()), &mut server.client().await?);
+    let cairn = at(server.endpoint());
+    let client = &mut server.client().await?;
     cairn("tenant set shop --prefix /shop/ --quota 1MiB")?.ok()?;
     put(client, "/shop/namespaces/web", OBJECT).await?;
     let before = put(client, "/shop/configmaps/web/a", OBJECT).await?;
@@ -463,7 +466,8 @@ async fn one_command_brings_back_a_namespace_that_was_deleted_several_compaction
 async fn undo_names_the_tenant_whose_quota_blocks_it() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
-    let (cairn, client) = (at(server.endpoint()), &mut server.client().await?);
+    let cairn = at(server.endpoint());
+    let client = &mut server.client().await?;
     put(client, "/shop/deleted", &"x".repeat(15_000)).await?;
     let before = put(client, "/shop/shrunk", &"x".repeat(15_000)).await?;
     client.delete("/shop/deleted", None).await?;
@@ -495,7 +499,8 @@ async fn undo_names_the_tenant_whose_quota_blocks_it() -> Result<()> {
 async fn status_names_the_tenant_that_shortens_history() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = keeping_history(directory.path(), &["--quota-backend-bytes=16000000"]).await?;
-    let (cairn, client) = (at(server.endpoint()), &mut server.client().await?);
+    let cairn = at(server.endpoint());
+    let client = &mut server.client().await?;
     for name in ["busy", "quiet"] {
         cairn(&format!("tenant set {name} --prefix /{name}/ --quota 1MiB"))?.ok()?;
     }
@@ -515,7 +520,8 @@ async fn status_names_the_tenant_that_shortens_history() -> Result<()> {
 async fn a_write_rate_holds_back_only_large_writes_after_a_burst() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
-    let (cairn, client) = (at(server.endpoint()), &mut server.client().await?);
+    let cairn = at(server.endpoint());
+    let client = &mut server.client().await?;
     cairn("tenant set shop --prefix /shop/ --quota 9MiB --write-rate 200")?.fails_with("with a unit")?;
     cairn("tenant set shop --prefix /shop/ --quota 9MiB --write-rate 1KiB")?.ok()?;
     ensure!(cairn("tenant set shop --quota 10MiB")?.ok()?.ends_with("write rate 1.0 KiB/s\n"));
@@ -552,7 +558,8 @@ async fn quotas_that_exceed_the_database_are_reported() -> Result<()> {
 async fn export_to(system: System) -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(&directory.path().join("source"), &[])?;
-    let (cairn, client) = (at(server.endpoint()), &mut server.client().await?);
+    let cairn = at(server.endpoint());
+    let client = &mut server.client().await?;
     cairn("tenant set shop --prefix /shop/ --quota 10MiB --user shop")?.ok()?;
     cairn("tenant set empty --prefix /empty/ --quota 10MiB")?.ok()?;
     // Several pages, whose keys are in another order than their revisions.
@@ -584,7 +591,8 @@ async fn export_to(system: System) -> Result<()> {
         let mut restored = Cluster::prepare(Plan { systems: vec![system], ..Plan::of(0) })?;
         let program = system.binary()?;
         let tool = if system == System::Cairn { program } else { program.with_file_name("etcdutl") };
-        let (peer, data) = (restored.advertised_peer(0), restored.data_directory(0).display());
+        let peer = restored.advertised_peer(0);
+        let data = restored.data_directory(0).display();
         let flags = format!(
             "--name m0 --initial-cluster m0={peer} --initial-advertise-peer-urls {peer} --data-dir {data}"
         );

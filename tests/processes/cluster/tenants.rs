@@ -99,8 +99,8 @@ async fn watch_from(client: &mut Client, key: &str, revision: i64) -> Result<Res
 
 /// What a client sees around a compaction to revision 5.
 async fn transcript(cluster: &Cluster) -> Result<Vec<String>> {
-    let (mut writer, mut client) =
-        (cluster.client(&[0]).await?, cluster.client(&[cluster.size() - 1]).await?);
+    let mut writer = cluster.client(&[0]).await?;
+    let mut client = cluster.client(&[cluster.size() - 1]).await?;
     write_history(&mut writer).await?;
     let mut lines = Vec::new();
     let mut note = |what: String, result: Result<(), etcd_client::Error>| match result {
@@ -246,7 +246,8 @@ async fn a_full_tenant_refuses_new_keys_alone_and_can_be_emptied() -> Result<()>
     change(&cluster, 0, tenant("a.b", 1 << 30)).await?;
     let nested = ChangeTenantRequest { prefix: Some("/a/in/".into()), ..tenant("in", 1 << 30) };
     change(&cluster, 0, nested).await?;
-    let (mut client, mut other) = (cluster.client(&[0]).await?, cluster.client(&[1]).await?);
+    let mut client = cluster.client(&[0]).await?;
+    let mut other = cluster.client(&[1]).await?;
     let value = |length| vec![b'x'; length];
 
     let mut writers = tokio::task::JoinSet::new();
@@ -423,8 +424,10 @@ async fn the_user_of_a_tenant_compacts_for_itself_alone() -> Result<()> {
     write_history(&mut client).await?;
     client.auth_enable().await?;
     let login = async |name| connect_as(Some((name, "secret")), &[cluster.endpoint(0)], TIMEOUT).await;
-    let (mut root, mut a, mut b, mut c) =
-        (login("root").await?, login("a").await?, login("b").await?, login("c").await?);
+    let mut root = login("root").await?;
+    let mut a = login("a").await?;
+    let mut b = login("b").await?;
+    let mut c = login("c").await?;
 
     assert!(compact_as_kubernetes(&mut a, 0, 7).await? && compact_as_kubernetes(&mut b, 0, 4).await?);
     assert!(!compact_as_kubernetes(&mut a, 0, 8).await?, "its own counter has moved");

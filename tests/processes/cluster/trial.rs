@@ -107,7 +107,8 @@ async fn a_slow_compaction_of_an_empty_store_is_not_divergence() -> Result<()> {
     let mut slow = cluster.client(&[2]).await?;
     // A linearizable read waits until the member has begun the compaction.
     slow.get("key", None).await?;
-    let (done, begun) = (client.hash_kv(0).await?, slow.hash_kv(0).await?);
+    let done = client.hash_kv(0).await?;
+    let begun = slow.hash_kv(0).await?;
     ensure!(done.compact_version() == begun.compact_version() && done.hash() != begun.hash());
 
     let (wrong, _) = check(&cluster, 0)?;

@@ -43,8 +43,8 @@ async fn shop(client: &mut Client, revision: i64) -> Result<BTreeMap<Vec<u8>, (V
 async fn undo_restores_a_prefix_and_keeps_later_writes() -> Result<()> {
     let cluster = Cluster::start(Plan { systems: vec![System::Cairn], ..Plan::of(0) }).await?;
     let client = &mut cluster.client(&[0]).await?;
-    let (lives, ends) =
-        (client.lease_grant(600, None).await?.id(), client.lease_grant(600, None).await?.id());
+    let lives = client.lease_grant(600, None).await?.id();
+    let ends = client.lease_grant(600, None).await?.id();
     // More than one transaction takes.
     for number in 0..300 {
         let lease = [0, 0, lives][number % 3];
@@ -188,12 +188,13 @@ async fn a_command_from_the_log_spares_live_leases_and_later_deletions() -> Resu
 /// Forwards connections to `port`. The first data from a client that contains `marker` waits for the test at the barrier, twice.
 async fn delaying_proxy(port: u16, marker: &'static [u8], barrier: Arc<Barrier>) -> Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let (address, barrier) = (listener.local_addr()?, Arc::new(Mutex::new(Some(barrier))));
+    let address = listener.local_addr()?;
+    let barrier = Arc::new(Mutex::new(Some(barrier)));
     tokio::spawn(async move {
         while let Ok((near, _)) = listener.accept().await {
             let far = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-            let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
-                (near.into_split(), far.into_split());
+            let (mut from_client, mut to_client) = near.into_split();
+            let (mut from_server, mut to_server) = far.into_split();
             tokio::spawn(async move { tokio::io::copy(&mut from_server, &mut to_client).await });
             let barrier = Arc::clone(&barrier);
             tokio::spawn(async move {
@@ -324,7 +325,8 @@ async fn an_undo_prompts_resumes_after_interruption_and_can_be_undone() -> Resul
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_compacted_prefix_comes_back_from_a_backup() -> Result<()> {
-    let (directory, backups) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let directory = tempfile::tempdir()?;
+    let backups = tempfile::tempdir()?;
     let url = format!("file://{}/backups", backups.path().display());
     let server = Server::start(directory.path(), &["--backup-url", &url])?;
     let client = &mut server.client().await?;
@@ -360,7 +362,8 @@ async fn a_compacted_prefix_comes_back_from_a_backup() -> Result<()> {
     let undo = format!("{undo} --backup-url {url}");
     wait_for("the increment", async || run(&format!("{undo} --dry-run")).ok()?.ok().ok()).await?;
     // This copy of the backups ends before the revisions at which the plans are made.
-    let (original, url) = (url.trim_start_matches("file://"), format!("{url}-copy"));
+    let original = url.trim_start_matches("file://");
+    let url = format!("{url}-copy");
     wait_for("a copy", async || run(&format!("cp -RT {original} {original}-copy")).ok()?.ok().ok()).await?;
     let undo = format!("{undo}-copy");
     put(client, "unrelated", "v").await?;
@@ -787,7 +790,8 @@ async fn a_deleted_owner_is_refused_and_misspelled_names_get_a_warning() -> Resu
 async fn a_namespace_is_restored_from_any_backup_during_its_deletion() -> Result<()> {
     const NAMESPACE: &str = "/registry/namespaces/shop";
     const SECRET: &str = "/registry/secrets/shop/db";
-    let (directory, backups) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let directory = tempfile::tempdir()?;
+    let backups = tempfile::tempdir()?;
     let url = format!("--backup-url=file://{}", backups.path().display());
     let server = Server::start(directory.path(), &[&url])?;
     let client = &mut server.client().await?;

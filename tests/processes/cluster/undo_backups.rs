@@ -29,7 +29,8 @@ impl Site {
         let [data, backups, key] = ["data", "backups", "key"].map(|name| directory.path().join(name));
         fs::create_dir(&data)?;
         fs::write(&key, [b'k'; 32])?;
-        let (url, key) = (format!("--backup-url=file://{}", backups.display()), key.display());
+        let url = format!("--backup-url=file://{}", backups.display());
+        let key = key.display();
         let server = Server::start(
             &data,
             &[&url, &format!("--backup-key-file={key}"), "--bcrypt-cost=4", "--allow-empty-start"],
@@ -121,7 +122,8 @@ fn history(random: &mut Rng, root: &str, is_encrypted: bool) -> Vec<Write> {
     };
     let mut writes =
         objects("namespaces/default serviceaccounts/default/default secrets/default/a".to_owned());
-    let (mut queue, mut exists) = (VecDeque::new(), [false; 2]);
+    let mut queue = VecDeque::new();
+    let mut exists = [false; 2];
     for _ in 0..8 {
         let which = random.below(2) as usize;
         let script = match (exists[which], random.below(4)) {
@@ -137,7 +139,9 @@ fn history(random: &mut Rng, root: &str, is_encrypted: bool) -> Vec<Write> {
     }
     while !queue.is_empty() {
         let [folder, name, other, value, lease] = [2, 3, 3, 2, 2].map(|limit| random.below(limit));
-        let (key, value, lease) = (format!("/app/{folder}/{name}"), value.to_string(), 10 + lease as i64);
+        let key = format!("/app/{folder}/{name}");
+        let value = value.to_string();
+        let lease = 10 + lease as i64;
         writes.extend(match random.below(20) {
             0..=2 => Some(Write::Put(key, value, 0)),
             3 => Some(Write::Put(key, value, lease)),
@@ -165,7 +169,8 @@ fn without_places(text: &str) -> String {
 
 /// The entries that a `log` has printed, with what both sources know, and their commands.
 fn entries(log: Ran) -> Result<(Vec<Value>, Vec<String>)> {
-    let (mut entries, mut commands) = (Vec::new(), Vec::new());
+    let mut entries = Vec::new();
+    let mut commands = Vec::new();
     for line in log.ok()?.lines() {
         let mut entry: Value = serde_json::from_str(line)?;
         ensure!(entry["time"].take() != Value::Null, "{line}");
@@ -182,7 +187,8 @@ fn entries(log: Ran) -> Result<(Vec<Value>, Vec<String>)> {
 /// Checks that two commands have the same plan, and returns it.
 fn same_plan(from_history: &str, from_backups: &str) -> Result<String> {
     let dry_run = |line: &str| run(&format!("{} --dry-run", line.replace(" --yes", "")));
-    let (expected, found) = (dry_run(from_history)?, dry_run(from_backups)?);
+    let expected = dry_run(from_history)?;
+    let found = dry_run(from_backups)?;
     let result = |ran: &Ran| (ran.code, without_places(&ran.out));
     ensure!(result(&expected) == result(&found), "{from_backups}\n{expected:#?}\n{found:#?}");
     let choices = |ran: &Ran| {
@@ -199,13 +205,16 @@ fn same_plan(from_history: &str, from_backups: &str) -> Result<String> {
 
 async fn compare(seed: u64) -> Result<String> {
     let mut random = Rng(seed + 1);
-    let (root, is_encrypted) = (["/registry/", "/registry/blue/", "/k8s/"][seed as usize % 3], seed % 4 == 3);
+    let root = ["/registry/", "/registry/blue/", "/k8s/"][seed as usize % 3];
+    let is_encrypted = seed % 4 == 3;
     let directory = tempfile::tempdir()?;
-    let (kept, site) = (Server::start(directory.path(), &["--bcrypt-cost=4"])?, Site::start().await?);
+    let kept = Server::start(directory.path(), &["--bcrypt-cost=4"])?;
+    let site = Site::start().await?;
     let mut clients = Vec::new();
     let login = if seed % 2 == 1 { "ETCDCTL_USER=root:hidden " } else { "" };
     for server in [&kept, &site.server] {
-        let (mut client, mut options) = (server.client().await?, ConnectOptions::new());
+        let mut client = server.client().await?;
+        let mut options = ConnectOptions::new();
         if !login.is_empty() {
             client.user_add("root", "hidden", None).await?;
             client.user_grant_role("root", "root").await?;
@@ -307,10 +316,12 @@ async fn a_compacted_deletion_is_found_and_undone_alone() -> Result<()> {
     wait_for("the expiry", async || (count(&mut watcher.clone(), "session").await.ok()? == 0).then_some(()))
         .await?;
 
-    let (folder, temporary) = (site.directory.path().join("backups"), tempfile::tempdir()?);
+    let folder = site.directory.path().join("backups");
+    let temporary = tempfile::tempdir()?;
     let mut log = String::new();
     let search = |backups: &str| {
-        let (before, touched) = (contents(&folder), temporary.path().metadata()?.modified()?);
+        let before = contents(&folder);
+        let touched = temporary.path().metadata()?.modified()?;
         let cairn = format!("TMPDIR={} TERM=xterm cairn log", temporary.path().display());
         log = run(&format!("{cairn} --deletions --since 1h --until now {backups}"))?.ok()?;
         let shown =
@@ -389,7 +400,8 @@ async fn a_period_without_changes_in_the_backups_is_named() -> Result<()> {
     }
     // Retention deletes the manifest too, which is named after its full backup and its last entry.
     let field = |path: &Path, at| path.file_name()?.to_str()?.split('-').nth(at).map(str::to_owned);
-    let (manifests, last) = (site.files("json"), field(&increment, 1));
+    let manifests = site.files("json");
+    let last = field(&increment, 1);
     let own = manifests.iter().find(|path| field(path, 2) == last).and_then(|path| field(path, 1));
     manifests.iter().filter(|path| field(path, 1) == own).try_for_each(fs::remove_file)?;
     let ran = log("")?;

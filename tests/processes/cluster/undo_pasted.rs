@@ -97,7 +97,8 @@ impl Case<'_> {
     /// Deletes a container as Kubernetes does. An object may outlast it, as after a deletion by force. Returns the keys of those,
     /// which a client has written meanwhile.
     async fn delete_container(&mut self, container: &str) -> Result<BTreeSet<String>> {
-        let (existing, mut written) = (self.state().await?, BTreeSet::new());
+        let existing = self.state().await?;
+        let mut written = BTreeSet::new();
         self.write(container, true).await?;
         for (at, key) in self.keys.clone().into_iter().enumerate() {
             if at > 0 && self.random.below(5) == 0 {
@@ -150,8 +151,8 @@ impl Case<'_> {
 
     /// Joins the parts that the console gets, as its page does.
     async fn in_console(&self, revision: i64) -> Result<String> {
-        let (endpoint, request) =
-            (self.server.endpoint(), json!({ "to_revision": revision, "limit": 1 }).to_string());
+        let endpoint = self.server.endpoint();
+        let request = json!({ "to_revision": revision, "limit": 1 }).to_string();
         let mut stream = TcpStream::connect(endpoint.trim_start_matches("http://")).await?;
         let head = "POST /console/api/inspect/log HTTP/1.0\r\nHost: localhost\r\nCairn-Console: 1";
         stream
@@ -173,8 +174,10 @@ impl Case<'_> {
         if origin == Origin::Undo {
             self.change_keys().await?;
         }
-        let (before, to) = (self.state().await?, self.revision);
-        let (mut later, mut printed) = (BTreeSet::new(), String::new());
+        let before = self.state().await?;
+        let to = self.revision;
+        let mut later = BTreeSet::new();
+        let mut printed = String::new();
         match (origin, self.container.clone()) {
             (_, Some(container)) => later = self.delete_container(&container).await?,
             (Origin::Undo, _) => {
@@ -188,7 +191,8 @@ impl Case<'_> {
             }
             _ => self.change_keys().await?,
         }
-        let (changed, seen) = (self.state().await?, self.revision);
+        let changed = self.state().await?;
+        let seen = self.revision;
         let Case { backups, .. } = self;
         let line = match origin {
             Origin::DryRun => {
@@ -245,7 +249,9 @@ async fn paste_all(seed: u64) -> Result<[usize; 2]> {
     let server = Server::start(directory.path(), &[&url])?;
     let back_up = format!("cairn backup now --endpoints {}", server.endpoint());
     wait_for("the first backup", async || run(&back_up).ok()?.ok().ok()).await?;
-    let (random, mut counts, mut number) = (&mut Rng(seed + 1), [0; 2], 0);
+    let random = &mut Rng(seed + 1);
+    let mut counts = [0; 2];
+    let mut number = 0;
     let deletion = [Change::NamespaceDeletion, Change::DefinitionDeletion][seed as usize % 2];
     for (change, backups, origins) in [
         (Change::Keys, "", &[Log, Console, DryRun, Undo, Import][..]),

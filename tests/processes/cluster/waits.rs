@@ -82,7 +82,8 @@ async fn the_metrics_status_and_the_check_name_the_same_problems() -> Result<()>
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_url_that_was_changed_too_early_is_reported() -> Result<()> {
     let cluster = Cluster::start(Plan::of(3)).await?;
-    let (mut client, url) = (cluster.client(&[0]).await?, cluster.advertised_peer(2));
+    let mut client = cluster.client(&[0]).await?;
+    let url = cluster.advertised_peer(2);
     client.member_update(cluster.id(2), [url.replace("http:", "https:")]).await?;
     let status = status_at(&cluster, "cairn_server_blocked_tasks 1").await?;
     ensure!(status.contains("Member m2 does not respond at its new peer URL https:"), "{status}");
@@ -116,7 +117,8 @@ async fn a_member_with_its_own_backup_folder_is_reported() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leftover_record_of_a_repair_keeps_no_machine_out_of_a_restored_cluster() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let (path, ports) = (directory.path(), [Port::reserve()?, Port::reserve()?, Port::reserve()?]);
+    let path = directory.path();
+    let ports = [Port::reserve()?, Port::reserve()?, Port::reserve()?];
     let join = ports.each_ref().map(Port::url).join(",");
     for (name, stage, [own, other]) in [("b", "leaving", [1, 2]), ("c", "joining", [2, 1])] {
         let record = serde_json::json!({

@@ -33,7 +33,8 @@ impl Follower {
 
     /// As `start`, with a name and a password.
     pub(crate) fn start_as(user: User, endpoints: Vec<String>, first: usize, idle_timeout: Duration) -> Self {
-        let (seen, stop) = (Arc::new(AtomicI64::new(0)), watch::Sender::new(false));
+        let seen = Arc::new(AtomicI64::new(0));
+        let stop = watch::Sender::new(false);
         let task =
             tokio::spawn(follow(user, endpoints, first, idle_timeout, Arc::clone(&seen), stop.subscribe()));
         Self { seen, stop, task }

@@ -150,7 +150,8 @@ async fn the_log_filters_by_a_user_behind_an_unreachable_replica() -> Result<()>
     let missing = missing.await?;
     ensure!(missing.starts_with("m2: not asked, because its peer URL is on the loopback"), "{missing}");
     anonymous.auth_enable().await?;
-    let (at, login) = (cluster.endpoints(&[0]), "--user root:password");
+    let at = cluster.endpoints(&[0]);
+    let login = "--user root:password";
     retry("a backup", async || run(&format!("cairn backup now {login} --endpoints {}", at[0]))?.ok()).await?;
     let mut root = connect_as(Some(("root", "password")), &at, TIMEOUT).await?;
     root.put("before", "", None).await?;

@@ -81,7 +81,8 @@ crate::test_with_both!(cached_answers_are_never_older_than_returned_revisions);
 /// The proxy answers serializable reads from its cache until it has returned a newer revision.
 async fn cached_answers_are_never_older_than_returned_revisions(system: System) -> Result<()> {
     let proxied = Proxied::start(system, &[], &[])?;
-    let (mut client, mut direct) = (proxied.proxy.client().await?, proxied.server.client().await?);
+    let mut client = proxied.proxy.client().await?;
+    let mut direct = proxied.server.client().await?;
     let serializable = GetOptions::new().with_serializable();
     let hits = || metric(proxied.proxy.client_port(), "/proxy/metrics", "etcd_grpc_proxy_cache_hits_total");
     // etcd's proxy does not invalidate an open range after a write above its first key.
@@ -139,7 +140,8 @@ async fn permissions_apply_to_cached_answers(system: System) -> Result<()> {
         let options = ConnectOptions::new().with_user(name, "pass");
         Client::connect([proxied.proxy.endpoint()], Some(options)).await
     };
-    let (mut root, mut ann) = (user("root").await?, user("ann").await?);
+    let mut root = user("root").await?;
+    let mut ann = user("ann").await?;
     let serializable = || Some(GetOptions::new().with_serializable());
     for _ in 0..3 {
         assert_eq!(root.get("secret", serializable()).await?.kvs().len(), 1);
@@ -156,7 +158,8 @@ async fn permissions_apply_to_cached_answers(system: System) -> Result<()> {
 crate::test_with_both!(a_namespace_hides_all_other_keys);
 async fn a_namespace_hides_all_other_keys(system: System) -> Result<()> {
     let proxied = Proxied::start(system, &[], &["--namespace", "n/"])?;
-    let (mut client, mut direct) = (proxied.proxy.client().await?, proxied.server.client().await?);
+    let mut client = proxied.proxy.client().await?;
+    let mut direct = proxied.server.client().await?;
     direct.put("k", "outside", None).await?;
     direct.put("n0", "behind it", None).await?;
     let mut watch = client.watch("", Some(etcd_client::WatchOptions::new().with_from_key())).await?;
@@ -243,7 +246,8 @@ async fn reads_survive_a_killed_member() -> Result<()> {
 async fn a_proxy_waits_for_its_cluster() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &["--unsafe-no-fsync"])?;
-    let (endpoint, stopped) = (server.endpoint(), server.kill()?);
+    let endpoint = server.endpoint();
+    let stopped = server.kill()?;
     let proxy = Proxy::start("grpc-proxy", &[endpoint], &[])?;
     let (code, words) = refusal(proxy.client().await?.get("k", None).await);
     assert!(code == 14 && words.contains("connection refused"), "{code} {words}");
@@ -256,7 +260,8 @@ async fn a_proxy_waits_for_its_cluster() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopping_proxy_closes_long_lived_streams() -> Result<()> {
     let Proxied { server, proxy, directory: _directory } = Proxied::start(System::Cairn, &[], &[])?;
-    let (mut direct, mut client) = (server.client().await?, proxy.client().await?);
+    let mut direct = server.client().await?;
+    let mut client = proxy.client().await?;
     let first = direct.lease_grant(600, None).await?.id();
     direct.campaign("leader", "first", first).await?;
     direct.lock("lock", Some(LockOptions::new().with_lease(first))).await?;
@@ -267,7 +272,8 @@ async fn a_stopping_proxy_closes_long_lived_streams() -> Result<()> {
     let (_keeper, mut renewals) = client.lease_keep_alive(lease).await?;
     let mut leaders = client.observe("leader").await?;
     leaders.message().await?;
-    let (mut locker, options) = (client.clone(), LockOptions::new().with_lease(lease));
+    let mut locker = client.clone();
+    let options = LockOptions::new().with_lease(lease);
     let lock = tokio::spawn(async move { refusal(locker.lock("lock", Some(options)).await) });
     let campaign = tokio::spawn(async move { refusal(client.campaign("leader", "second", lease).await) });
     wait_for("both calls wait", async || {
@@ -322,7 +328,8 @@ async fn elections_and_transactions_stay_within_the_namespace(system: System) ->
     use etcd_client::{ProclaimOptions, ResignOptions, Txn, TxnOp, TxnOpResponse};
 
     let proxied = Proxied::start(system, &[], &["--namespace", "n/"])?;
-    let (mut client, mut direct) = (proxied.proxy.client().await?, proxied.server.client().await?);
+    let mut client = proxied.proxy.client().await?;
+    let mut direct = proxied.server.client().await?;
     // With one lease, the keys of both elections differ only in the namespace.
     let lease = direct.lease_grant(600, None).await?.id();
     let key = format!("e/{lease:x}");

@@ -32,7 +32,8 @@ fn help_names_the_program_that_was_called() -> Result<()> {
 #[test]
 #[ignore = "needs etcd"]
 fn help_is_etcds() -> Result<()> {
-    let (etcd, directory) = (tests::etcd_binaries(), tempfile::tempdir()?);
+    let etcd = tests::etcd_binaries();
+    let directory = tempfile::tempdir()?;
     let own = directory.path().join("etcd");
     symlink(tests::binary(), &own)?;
     for line in [

@@ -44,7 +44,8 @@ fn tls_versions_and_suites_follow_the_flags() -> Result<()> {
     const ALLOWED: CipherSuite = CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256;
     const OTHER: CipherSuite = CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384;
     let directory = tempfile::tempdir()?;
-    let (authority, ca) = (Authority::new("authority"), directory.path().join("ca.crt"));
+    let authority = Authority::new("authority");
+    let ca = directory.path().join("ca.crt");
     authority.write(&ca);
     let names = &["127.0.0.1", "localhost"][..];
     let (cert, key) =
@@ -90,7 +91,8 @@ fn a_client_that_ignores_pings_is_disconnected() -> Result<()> {
 async fn a_member_that_ignores_pings_is_replaced_by_another() -> Result<()> {
     let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
     let start = |at: usize| Server::start(directories[at].path(), &["--unsafe-no-fsync"]);
-    let (hanging, fine) = (start(0)?, start(1)?);
+    let hanging = start(0)?;
+    let fine = start(1)?;
     // Go's client, too, pings every ten seconds at most.
     let flags = ["--dial-keepalive-time=1s", "--dial-keepalive-timeout=1s", "--permit-without-stream"];
     let proxy = Proxy::start("grpc-proxy", &[hanging.endpoint(), fine.endpoint()], &flags)?;

@@ -21,7 +21,8 @@ async fn answers(gateway: &Proxy) -> Result<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_go_to_endpoints_that_respond() -> Result<()> {
-    let ((one, _one), (other, _other)) = (named("one").await?, named("other").await?);
+    let (one, _one) = named("one").await?;
+    let (other, _other) = named("other").await?;
     let endpoints = [one.endpoint(), other.endpoint().replace("http://", "")];
     let gateway = Proxy::start("gateway", &endpoints, &["--retry-delay", "100ms"])?;
     let all = async || {

@@ -43,7 +43,8 @@ fn file(directory: &Path, name: &str) -> String {
 async fn both_sides_of_the_proxy_use_tls() -> Result<()> {
     let keep = tempfile::tempdir()?;
     let keep = keep.path();
-    let (inner, outer) = (Authority::new("inner"), Authority::new("outer"));
+    let inner = Authority::new("inner");
+    let outer = Authority::new("outer");
     inner.write(&keep.join("inner.crt"));
     outer.write(&keep.join("outer.crt"));
     let names = &["127.0.0.1", "localhost"][..];
@@ -102,7 +103,8 @@ async fn both_sides_of_the_proxy_use_tls() -> Result<()> {
         [("cacert", "outer.crt".to_owned()), ("cert", format!("{name}.crt")), ("key", format!("{name}.key"))]
             .map(|(flag, name)| format!("--{flag}={}", path(&name)))
     };
-    let (ann, bob) = (as_whom("ann"), as_whom("bob"));
+    let ann = as_whom("ann");
+    let bob = as_whom("bob");
     assert_eq!(ctl(&endpoint, &ann.each_ref().map(String::as_str), "put k v")?, (true, "OK\n".to_owned()));
     assert!(is_refused(&endpoint, &bob.each_ref().map(String::as_str))?, "that certificate is revoked");
     assert!(is_refused(&endpoint, &[&format!("--cacert={}", path("outer.crt"))])?, "nobody in particular");

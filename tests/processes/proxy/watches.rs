@@ -169,9 +169,10 @@ async fn a_client_that_does_not_read_delays_no_other_and_loses_nothing(system: S
     let value = vec![b'x'; 256 << 10];
     let proxied = Proxied::start(system, &["--quota-backend-bytes", "0"], &[])?;
     let mut client = proxied.proxy.client().await?;
-    let (stalled, reading) =
-        (channel(proxied.proxy.endpoint()).await?, channel(proxied.proxy.endpoint()).await?);
-    let (mut stalled, mut reading) = (Stream::open(&stalled).await?, Stream::open(&reading).await?);
+    let stalled = channel(proxied.proxy.endpoint()).await?;
+    let reading = channel(proxied.proxy.endpoint()).await?;
+    let mut stalled = Stream::open(&stalled).await?;
+    let mut reading = Stream::open(&reading).await?;
     stalled.create(of("k", 0)).await?;
     reading.create(of("k", 0)).await?;
     let before = resident_bytes(proxied.proxy.pid())?;
@@ -245,7 +246,8 @@ async fn a_watch_survives_its_member() -> Result<()> {
         stream.create(of("k", 1)).await?;
         streams.push(stream);
     }
-    let (mut written, mut late) = (Vec::new(), Vec::new());
+    let mut written = Vec::new();
+    let mut late = Vec::new();
     for round in 0..3 {
         cluster.kill(round)?;
         // A new watcher while the shared watch may be broken. Its first request may fail.
@@ -287,7 +289,8 @@ async fn requests_that_are_sent_at_once_get_the_responses_of_a_member() -> Resul
             let mut stream = Stream::open(&channel(endpoint).await?).await?;
             let mut random = testkit::Random::new(seed);
             for _ in 0..200 {
-                let (create, watch_id) = (of(&format!("k{}", random.below(40)), 0), random.below(150));
+                let create = of(&format!("k{}", random.below(40)), 0);
+                let watch_id = random.below(150);
                 stream.ask(match random.below(20) {
                     0 => RequestUnion::CancelRequest(WatchCancelRequest { watch_id }),
                     1 => RequestUnion::CreateRequest(WatchCreateRequest { range_end: "a".into(), ..create }),
@@ -498,10 +501,12 @@ async fn a_lost_permission_cancels_only_its_watcher() -> Result<()> {
     let user = async |name| {
         tests::connect_as(Some((name, "pass")), &[proxied.proxy.endpoint()], tests::TIMEOUT).await
     };
-    let (mut root, mut stream) = (user("root").await?, user("ann").await?.watch("lost", None).await?);
+    let mut root = user("root").await?;
+    let mut stream = user("ann").await?.watch("lost", None).await?;
     stream.watch("kept", None).await?;
     let mut next = async || stream.message().await?.context("the stream has ended");
-    let (lost, kept) = (next().await?.watch_id(), next().await?.watch_id());
+    let lost = next().await?.watch_id();
+    let kept = next().await?.watch_id();
     root.role_revoke_permission("ann", "lost", None).await?;
     let end = next().await?;
     ensure!(

@@ -113,7 +113,8 @@ async fn every_change_of_a_key_has_its_line() -> Result<()> {
         Some(found.header()?.revision()).filter(|_| found.count() == keys)
     };
     // The server deletes the key of a canceled lock request after the call.
-    let (mut holder, mut waiter) = (client.clone(), client.clone());
+    let mut holder = client.clone();
+    let mut waiter = client.clone();
     let held = holder.lock("/lock", None).await?;
     tokio::select! {
         locked = waiter.lock("/lock", None) => anyhow::bail!("the second lock did not wait: {locked:?}"),

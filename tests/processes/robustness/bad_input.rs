@@ -263,8 +263,9 @@ async fn clients_that_disconnect_during_a_call_leave_nothing_behind() -> Result<
     let server = Server::start(directory.path(), &["--unsafe-no-fsync"])?;
     for round in 0..100_u64 {
         let channel = channel(&server).await?;
-        let (mut keys, mut leases, mut watch) =
-            (KvClient::new(channel.clone()), LeaseClient::new(channel.clone()), WatchClient::new(channel));
+        let mut keys = KvClient::new(channel.clone());
+        let mut leases = LeaseClient::new(channel.clone());
+        let mut watch = WatchClient::new(channel);
         let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
         let requests =
             tokio_stream::iter([WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }]);
@@ -295,7 +296,10 @@ async fn numbers_at_the_limits_of_their_types_are_handled() -> Result<()> {
     let mut refused = 0;
     for _ in 0..500 {
         let mut number = || ends[rng.below(ends.len() as u64) as usize];
-        let (one, two, three, four) = (number(), number(), number(), number());
+        let one = number();
+        let two = number();
+        let three = number();
+        let four = number();
         let mut key = || Bytes::from_static(keys[rng.below(keys.len() as u64) as usize]);
         let range = etcdserverpb::RangeRequest {
             key: key(),

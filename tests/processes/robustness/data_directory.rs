@@ -132,7 +132,8 @@ async fn restored_data_refuse_a_foreign_log() -> Result<()> {
     let server = Server::start(&data, &["--wal-dir", log.to_str().context("a name")?])?;
     let mut client = server.client().await?;
     client.put("k", "good", None).await?;
-    let (mut pieces, mut file) = (client.snapshot().await?, Vec::new());
+    let mut pieces = client.snapshot().await?;
+    let mut file = Vec::new();
     while let Some(piece) = pieces.message().await? {
         file.extend_from_slice(piece.blob());
     }
@@ -264,7 +265,8 @@ async fn a_torn_tail_is_truncated_and_logged() -> Result<()> {
 
 #[tokio::test]
 async fn a_port_in_use_is_refused_before_the_directory_is_touched() -> Result<()> {
-    let (directory, other) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let directory = tempfile::tempdir()?;
+    let other = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
     let url = server.endpoint();
     let taken = ["--listen-client-urls", url.as_str()];

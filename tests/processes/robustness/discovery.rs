@@ -64,7 +64,8 @@ async fn three_meet(start: impl Fn(&Path) -> Result<Server>) -> Result<()> {
 
     order(&mut client, "good", "3").await?;
     let begin = |name: &'static str| {
-        let (path, endpoint) = (path(name), endpoint.clone());
+        let path = path(name);
+        let endpoint = endpoint.clone();
         spawn_blocking(move || member(&path, name, &endpoint, "good", &[]))
     };
     let mut starting = vec![begin("a")];

@@ -213,7 +213,8 @@ async fn a_defragmentation_erases_compacted_values_from_the_database() -> Result
 async fn a_disk_without_space_is_reported_and_keeps_its_files() -> Result<()> {
     // etcd reserves 128 MiB for its log.
     let disk = Disk::small(300 << 10)?;
-    let (data, restored) = (disk.path().join("data"), disk.path().join("restored"));
+    let data = disk.path().join("data");
+    let restored = disk.path().join("restored");
     let etcd = Server::start_etcd(&data, &[])?;
     etcd.client().await?.put("k0000", vec![b'v'; 100], None).await?;
     etcd.client().await?.put("large", vec![b'v'; 1 << 20], None).await?;
@@ -329,12 +330,14 @@ async fn status_warns_of_a_disk_without_a_free_byte() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn a_member_without_room_for_its_snapshot_is_reported_and_recovers() -> Result<()> {
-    let (none, zstd) = ("--compression=none", "--compression=zstd");
+    let none = "--compression=none";
+    let zstd = "--compression=zstd";
     for (compression, of_learner, repeats) in [(none, none, 1), (zstd, none, 25_000), (none, zstd, 1)] {
         let flags = ["--snapshot-count=2", "--snapshot-catchup-entries=1", compression];
         let disk = Disk::small(300 << 10)?;
         let mut cluster = Cluster::start(Plan::of(1).small_segments().flags(&flags)).await?;
-        let (mut client, mut rng) = (cluster.client(&[0]).await?, tests::support::Rng(1));
+        let mut client = cluster.client(&[0]).await?;
+        let mut rng = tests::support::Rng(1);
         for key in 0..24 {
             let value: Vec<u8> =
                 (0..125_000 / repeats).flat_map(|_| rng.below(u64::MAX).to_le_bytes()).collect();
@@ -583,7 +586,8 @@ async fn a_snapshot_is_installed_once_there_is_space() -> Result<()> {
         client.put(format!("k{number:04}"), vec![b'v'; 1 << 20], None).await?;
     }
     let backup = old.directory().join("backup.db");
-    let (mut file, mut pieces) = (std::fs::File::create(&backup)?, client.snapshot().await?);
+    let mut file = std::fs::File::create(&backup)?;
+    let mut pieces = client.snapshot().await?;
     while let Some(piece) = pieces.message().await? {
         file.write_all(piece.blob())?;
     }
@@ -605,7 +609,8 @@ async fn a_snapshot_is_installed_once_there_is_space() -> Result<()> {
     assert!(cluster.running().contains(&joining), "{}", cluster.log_tails());
 
     disk.run(&["mount", "-o", "remount,size=29m"])?;
-    let (mut client, id) = (cluster.client(&[0]).await?, cluster.id(joining));
+    let mut client = cluster.client(&[0]).await?;
+    let id = cluster.id(joining);
     wait_for("it has caught up", async || client.member_promote(id).await.ok()).await?;
     cluster.wait_for_same_data(&[0, joining]).await?;
     let count = GetOptions::new().with_all_keys().with_count_only();
@@ -660,7 +665,9 @@ async fn put_mib(cluster: &Cluster, count: usize) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs btrfs, root"]
 async fn copies_that_are_longer_than_the_free_space_fit_on_a_compressing_disk() -> Result<()> {
-    let (disk, small, backups) = (Disk::compressing(44)?, Disk::small(8 << 10)?, tempfile::tempdir()?);
+    let disk = Disk::compressing(44)?;
+    let small = Disk::small(8 << 10)?;
+    let backups = tempfile::tempdir()?;
     let url = format!("file://{}", backups.path().display());
     let flags = ["--snapshot-count=2", "--snapshot-catchup-entries=1", &format!("--backup-url={url}")];
     let mut cluster = Cluster::start(Plan::of(1).small_segments().flags(&flags)).await?;
@@ -669,7 +676,8 @@ async fn copies_that_are_longer_than_the_free_space_fit_on_a_compressing_disk() 
     cluster.set_data_directory(learner, &disk.path().join("data"));
     cluster.start_member(learner)?;
     logs(&cluster, learner, "received and saved database snapshot").await?;
-    let (mut client, id) = (cluster.client(&[0]).await?, cluster.id(learner));
+    let mut client = cluster.client(&[0]).await?;
+    let id = cluster.id(learner);
     wait_for("it has caught up", async || client.member_promote(id).await.ok()).await?;
     cluster.wait_for_same_data(&[0, learner]).await?;
     cluster.client(&[learner]).await?.defragment().await?;

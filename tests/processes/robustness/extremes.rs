@@ -130,7 +130,8 @@ async fn extreme_values_in_every_field_of_every_request() -> Result<()> {
     let other = OtherClient::start(&server).await?;
     let channel = Endpoint::from_shared(server.endpoint())?.connect().await?;
     let pool = DescriptorPool::decode(api::DESCRIPTORS)?;
-    let (mut asked, mut refused) = (0, 0);
+    let mut asked = 0;
+    let mut refused = 0;
     for service in pool.services() {
         for method in service.methods().filter(|method| !SKIPPED_METHODS.contains(&method.name())) {
             let path = format!("/{}/{}", service.full_name(), method.name());

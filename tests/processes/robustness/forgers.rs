@@ -78,7 +78,8 @@ async fn forged_and_expired_tokens_are_refused() -> Result<()> {
 
         let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
         let claims = |until: u64| format!(r#"{{"exp":{until},"revision":100,"username":"root"}}"#);
-        let (past, future) = (claims(now - 1), claims(now + 600));
+        let past = claims(now - 1);
+        let future = claims(now + 600);
         let mut forged = vec![
             String::new(),
             "x".to_owned(),

@@ -239,7 +239,8 @@ async fn metrics_have_etcds_names_and_change() -> Result<()> {
     get(port, "/health")?;
 
     // Some metrics are recorded after the client has its response, for example by the compactor.
-    let (mut after, mut missing) = (BTreeMap::new(), Vec::new());
+    let mut after = BTreeMap::new();
+    let mut missing = Vec::new();
     let recorded = tests::wait_for("all metrics are recorded", async || {
         after = samples(port).ok()?;
         missing = unrecorded(&before, &after);

@@ -134,7 +134,8 @@ impl Writer {
 
     /// Executes operations and increments the counter, if it has the expected value.
     async fn count(&mut self, client: &mut Client, mut operations: Vec<TxnOp>) -> Result<i64> {
-        let (before, key) = (self.state.count, self.counter());
+        let before = self.state.count;
+        let key = self.counter();
         self.attempt.count = before + 1;
         operations.push(TxnOp::put(key.clone(), (before + 1).to_string(), None));
         let compare = if before == 0 {
@@ -188,7 +189,9 @@ async fn acknowledged_requests_take_effect_once() -> Result<()> {
     let mut writers: Vec<Writer> = (0..WRITERS)
         .map(|number| Writer { number, state: State::default(), attempt: State::default() })
         .collect();
-    let (mut last_revision, mut last_compacted, mut compared) = (0, 0, 0);
+    let mut last_revision = 0;
+    let mut last_compacted = 0;
+    let mut compared = 0;
     for number in 0..ROUNDS {
         let round = Arc::new(Round::default());
         round.revision.store(last_revision, Ordering::Relaxed);
@@ -305,7 +308,8 @@ async fn a_resumed_watcher_misses_nothing_and_saw_only_durable_events() -> Resul
         let done = Arc::new(AtomicU64::new(0));
         let mut writers = Vec::new();
         for number in 0..8 {
-            let (mut client, done) = (server.client_with_deadline().await?, Arc::clone(&done));
+            let mut client = server.client_with_deadline().await?;
+            let done = Arc::clone(&done);
             writers.push(tokio::spawn(async move {
                 while client.put(format!("r{number}"), format!("{round}"), None).await.is_ok() {
                     done.fetch_add(1, Ordering::Relaxed);

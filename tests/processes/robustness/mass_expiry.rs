@@ -62,7 +62,8 @@ async fn leases_that_expire_in_the_same_second_do_not_block_puts() -> Result<()>
 
         let cluster = Arc::clone(&cluster);
         let expiry = tokio::task::spawn_blocking(move || cluster.advance(TTL));
-        let (mut putter, mut puts) = (client.clone(), Vec::new());
+        let mut putter = client.clone();
+        let mut puts = Vec::new();
         let putting = async {
             while !expiry.is_finished() {
                 puts.push(putter.put("other", "v", None).await?.header().context("a header")?.revision());

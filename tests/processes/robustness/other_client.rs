@@ -27,7 +27,8 @@ impl OtherClient {
     pub(crate) async fn start(server: &Server) -> Result<Self> {
         let mut client = server.client().await?;
         client.put("beside", "v", None).await?;
-        let (pid, stop) = (server.pid(), Arc::new(AtomicBool::new(false)));
+        let pid = server.pid();
+        let stop = Arc::new(AtomicBool::new(false));
         let before = resident_bytes(pid)?;
         let stopped = Arc::clone(&stop);
         let (round_over, rounds) = watch::channel(0);

@@ -168,7 +168,8 @@ async fn long_responses_that_are_not_read_wait_within_the_budget() -> Result<()>
         wait_for("calls wait", async || (responses(&server, "waiting_requests") >= 30.0).then_some(()))
             .await?;
         other.served(20).await?;
-        let (used, capacity) = (responses(&server, "used"), responses(&server, "capacity"));
+        let used = responses(&server, "used");
+        let capacity = responses(&server, "capacity");
         assert!(0.0 < used && used <= capacity, "{path}: {used} of {capacity}");
         other.end().await?;
         drop(connections);
@@ -364,7 +365,8 @@ async fn a_snapshot_queues_behind_an_unread_snapshot() -> Result<()> {
     let snapshots = |name| metric(&server, &format!("cairn_budget_{name}{{resource=\"snapshots\"}}"));
     let _connections = never_read(&server, "/etcdserverpb.Maintenance/Snapshot", &[], 8, 1)?;
     wait_for("all turns are taken", async || (snapshots("used") == 8.0).then_some(())).await?;
-    let (mut pieces, mut bytes) = (server.client().await?.snapshot().await?, 0);
+    let mut pieces = server.client().await?.snapshot().await?;
+    let mut bytes = 0;
     while let Some(piece) = pieces.message().await? {
         bytes += piece.blob().len();
     }
@@ -503,7 +505,8 @@ async fn a_replay_reads_nothing_for_transactions_with_lists() -> Result<()> {
 async fn large_puts_wait_or_are_refused_before_the_log() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = start_short(directory.path()).await?;
-    let (other, client) = (OtherClient::start(&server).await?, server.client().await?);
+    let other = OtherClient::start(&server).await?;
+    let client = server.client().await?;
     let put = |key| {
         let mut client = client.clone();
         async move { client.put(format!("large/{key}"), vec![7; 500_000], None).await }
@@ -586,7 +589,8 @@ async fn a_deleted_prefix_reaches_its_client_and_its_watchers_with_all_previous_
     let expected: Vec<Vec<u8>> = (0..PODS).map(|key| vec![key as u8; VALUE]).collect();
     assert!(deleted.prev_kvs().iter().map(|pair| pair.value()).eq(&expected));
     for (mut stream, is_whole) in streams.into_iter().zip([true, false]) {
-        let (mut values, mut responses) = (Vec::new(), 0);
+        let mut values = Vec::new();
+        let mut responses = 0;
         while values.len() < PODS {
             let response = stream.message().await?.unwrap();
             values.extend(response.events().iter().map(|event| event.prev_kv().unwrap().value().to_vec()));
@@ -721,7 +725,8 @@ async fn transactions_of_tiny_operations_reserve_their_decoded_size() -> Result<
     // Each has 60 kB, and needs twice the memory that there is for requests.
     let request = TxnRequest::decode(&nested(20, get())[..])?;
     let call = |_| {
-        let (mut kv, request) = (kv.clone(), request.clone());
+        let mut kv = kv.clone();
+        let request = request.clone();
         async move { kv.txn(request).await }
     };
     // They wait only if they overlap at the server, and a client on a busy machine may send them too slowly.
@@ -759,7 +764,8 @@ async fn json_watchers_that_do_not_read_hold_little_text() -> Result<()> {
     let _connections = (0..WATCHERS).map(watch).collect::<Result<Vec<_>, _>>()?;
     let watchers = || metric(&server, "etcd_debugging_mvcc_watcher_total") as usize;
     wait_for("the watchers exist", async || (watchers() == WATCHERS).then_some(())).await?;
-    let (mut other, mut client) = (OtherClient::start(&server).await?, server.client().await?);
+    let mut other = OtherClient::start(&server).await?;
+    let mut client = server.client().await?;
     // More than the system buffers for a connection.
     for _ in 0..6 {
         client.put("a", vec![7; 1_400_000], None).await?;
@@ -802,7 +808,8 @@ async fn watchers_are_refused_while_memory_is_short_until_some_are_canceled() ->
     let directory = tempfile::tempdir()?;
     let server = start_short(directory.path()).await?;
     let used = || metric(&server, "cairn_budget_used{resource=\"watcher_bytes\"}");
-    let (key, mut client) = (vec![b'k'; 100_000], server.client().await?);
+    let key = vec![b'k'; 100_000];
+    let mut client = server.client().await?;
     let mut stream = client.watch(key.clone(), None).await?;
     let mut created = 0;
     let refusal = loop {

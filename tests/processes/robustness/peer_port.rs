@@ -66,7 +66,8 @@ async fn forged_requests_on_the_peer_port_are_refused() -> Result<()> {
     let cluster = get(port, "/members")?.header("x-etcd-cluster-id").context("a cluster's id")?.to_owned();
     let versions = [("X-Server-Version", "3.7.5"), ("X-Min-Cluster-Version", "3.0.0")];
     let of = |cluster| [&versions[..], &[("X-Etcd-Cluster-ID", cluster), ("X-Server-From", "77")]].concat();
-    let (stranger, insider) = (of("deadbeef"), of(cluster.as_str()));
+    let stranger = of("deadbeef");
+    let insider = of(cluster.as_str());
 
     // Members of another cluster, and requests without headers, get an error that says so.
     for path in ["/raft", "/raft/snapshot"] {
@@ -173,7 +174,8 @@ async fn a_secret_prevents_impersonating_a_stopped_member() -> Result<()> {
 
         let port: u16 = cluster.peer_endpoint(0).rsplit_once(':').context("a port")?.1.parse()?;
         let id = get(port, "/members")?.header("x-etcd-cluster-id").context("a cluster's id")?.to_owned();
-        let (dead, term) = (cluster.id(1), 1_000);
+        let dead = cluster.id(1);
+        let term = 1_000;
         let from = format!("{dead:x}");
         let headers = [
             ("X-Server-Version", "3.7.5"),

@@ -78,7 +78,8 @@ async fn writes_are_refused_until_there_is_space_and_the_alarm_is_disarmed() -> 
     // kube-apiserver begins each compaction with this write. It raises no room for others.
     let kubernetes = |version: i64| {
         let is_last = Compare::version("compact_rev_key", CompareOp::Equal, version);
-        let (put, get) = (TxnOp::put("compact_rev_key", "12", None), TxnOp::get("compact_rev_key", None));
+        let put = TxnOp::put("compact_rev_key", "12", None);
+        let get = TxnOp::get("compact_rev_key", None);
         Txn::new().when([is_last]).and_then([put]).or_else([get])
     };
     assert!(client.txn(kubernetes(0)).await?.succeeded());

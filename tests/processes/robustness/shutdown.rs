@@ -29,7 +29,8 @@ async fn ends_well(signal: Signal) -> Result<()> {
     let server = Server::start(directory.path(), &[])?;
     let mut client = server.client().await?;
     let lease = client.lease_grant(3_600, None).await?.id();
-    let (mut watches, mut keepers) = (Vec::new(), Vec::new());
+    let mut watches = Vec::new();
+    let mut keepers = Vec::new();
     for _ in 0..20 {
         let mut client = server.client().await?;
         watches.push(client.watch("nothing", None).await?);
@@ -52,7 +53,8 @@ async fn ends_well(signal: Signal) -> Result<()> {
     let total = Arc::new(AtomicUsize::new(0));
     let mut writers = Vec::new();
     for number in 0..16 {
-        let (mut client, key) = (server.client_with_deadline().await?, format!("k{number:02}"));
+        let mut client = server.client_with_deadline().await?;
+        let key = format!("k{number:02}");
         // Every key exists, however late its writer runs.
         client.put(key.clone(), "1", None).await?;
         writers.push(tokio::spawn(put(client, key, Arc::clone(&total))));

@@ -153,7 +153,8 @@ impl WatchClient {
 
 /// The bytes that ask for a watcher of a prefix.
 fn request(interface: Interface, watch_id: i64, prefix: [u8; 3]) -> Vec<u8> {
-    let (key, range_end) = (prefix.to_vec(), vec![prefix[0], prefix[1], prefix[2] + 1]);
+    let key = prefix.to_vec();
+    let range_end = vec![prefix[0], prefix[1], prefix[2] + 1];
     let [start, end] = [&key, &range_end].map(|bytes| BASE64_STANDARD.encode(bytes));
     let text = json!({"create_request": {"key": start, "range_end": end, "watch_id": watch_id}}).to_string();
     match interface {

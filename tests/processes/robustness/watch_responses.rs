@@ -42,7 +42,8 @@ async fn keeps_up(writer: &Client, interface: Interface, port: u16, seed: u64) -
     let watchers = 1 + random.below(3);
     let mut client = block_in_place(|| WatchClient::open(interface, port, &vec![BUSY; watchers as usize]))?;
     for _ in 0..5 {
-        let (bursts, mut written) = (1 + random.below(3), Vec::new());
+        let bursts = 1 + random.below(3);
+        let mut written = Vec::new();
         for _ in 0..bursts {
             let count = 1 + random.below(ETCD_BUFFER / 2 / watchers / bursts);
             written.extend(burst(writer, count, random.below(200) as usize, random.below(2) == 0).await?);

@@ -20,7 +20,8 @@ async fn three_members_store_keys_and_their_history() -> Result<()> {
 /// Writes through the first member, and reads through the last.
 async fn stores_keys_and_their_history(size: usize) -> Result<()> {
     let cluster = Cluster::start(Plan::of(size)).await?;
-    let (mut writer, mut reader) = (client(&cluster, 0).await?, client(&cluster, size - 1).await?);
+    let mut writer = client(&cluster, 0).await?;
+    let mut reader = client(&cluster, size - 1).await?;
     assert_eq!(reader.member_list().await?.members().len(), size);
 
     assert_eq!(revision(writer.put("a", "old", None).await?.header())?, 2);
@@ -30,7 +31,8 @@ async fn stores_keys_and_their_history(size: usize) -> Result<()> {
         .and_then([TxnOp::put("a", "new", None), TxnOp::delete("b", None)]);
     assert!(writer.txn(swap.clone()).await?.succeeded());
     assert!(!reader.txn(swap).await?.succeeded());
-    let (key, value) = ("a".to_owned(), "new".to_owned());
+    let key = "a".to_owned();
+    let value = "new".to_owned();
     let current = [Stored { key, value, create_revision: 2, mod_revision: 4, version: 2, lease: 0 }];
     assert_eq!(all_keys(&mut reader).await?, current);
 

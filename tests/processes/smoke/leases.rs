@@ -13,8 +13,8 @@ async fn a_lease_is_renewed_and_revoked_through_followers() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3)).await?;
     let leader = cluster.leader().await?;
     let followers = cluster.others(leader);
-    let (mut owner, mut other) =
-        (client(&cluster, followers[0]).await?, client(&cluster, followers[1]).await?);
+    let mut owner = client(&cluster, followers[0]).await?;
+    let mut other = client(&cluster, followers[1]).await?;
 
     let lease = owner.lease_grant(TTL, None).await?.id();
     owner.put("leased", "", Some(PutOptions::new().with_lease(lease))).await?;

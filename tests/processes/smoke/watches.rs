@@ -19,7 +19,9 @@ pub(crate) async fn next_events(watch: &mut WatchStream, count: usize) -> Result
     while events.len() < count {
         for event in next_response(watch).await?.events() {
             let kv = event.kv().context("an event has a key")?;
-            let (key, value, revision) = (kv.key_str()?, kv.value_str()?, kv.mod_revision());
+            let key = kv.key_str()?;
+            let value = kv.value_str()?;
+            let revision = kv.mod_revision();
             events.push(match event.event_type() {
                 EventType::Put => format!("put {key}={value} at {revision}"),
                 EventType::Delete => format!("delete {key} at {revision}"),

@@ -15,11 +15,13 @@ fn read(file: &str) -> String {
 
 #[test]
 fn every_problem_has_an_alert_that_links_to_a_section_that_names_it() {
-    let (page, rules) = (read("docs/monitoring.md"), read("docs/reference/alerts.yml"));
+    let page = read("docs/monitoring.md");
+    let rules = read("docs/reference/alerts.yml");
     let rules: Vec<&str> = rules.split("- alert: Cairn").skip(1).collect();
     let sections = Vec::from_iter(page.split("\n#").filter_map(|section| section.split_once('\n')));
     for kind in Kind::ALL {
-        let (name, severity) = (kind.name(), kind.severity().name());
+        let name = kind.name();
+        let severity = kind.severity().name();
         let rule = rules.iter().find(|rule| rule.lines().next() == Some(name)).expect(name);
         assert!(rule.contains(&format!("severity: {severity}")) && rule.contains(kind.next_step()), "{rule}");
         let (_, link) = rule.split_once(&format!("runbook_url: \"{INSTALLED_PAGE}#")).expect(name);
@@ -44,7 +46,8 @@ fn advice_leads_to_headings_that_exist_and_suits_a_backup_folder() {
 
 /// The Rust code of all tests: files whose path says so, and the test modules of the others.
 fn test_code() -> String {
-    let (mut paths, mut code) = (vec![PathBuf::from("crates"), PathBuf::from("tests")], String::new());
+    let mut paths = vec![PathBuf::from("crates"), PathBuf::from("tests")];
+    let mut code = String::new();
     while let Some(path) = paths.pop() {
         if let Ok(entries) = fs::read_dir(top().join(&path)) {
             let names = entries.map(|entry| entry.unwrap().file_name());
@@ -60,9 +63,11 @@ fn test_code() -> String {
 
 #[test]
 fn every_problem_is_named_by_a_test() {
-    let (code, rules) = (test_code(), read("tests/processes/alerts/alerts.py"));
+    let code = test_code();
+    let rules = read("tests/processes/alerts/alerts.py");
     let is_named = |kind: &Kind| {
-        let (name, quoted) = (kind.name(), format!("\"{}\"", kind.name()));
+        let name = kind.name();
+        let quoted = format!("\"{}\"", kind.name());
         // For the others, that script only shows that the rule repeats the metric.
         Kind::OUTSIDE.contains(kind) && rules.contains(&quoted)
             || [quoted, format!("Kind::{name}"), format!(": {name}]")].iter().any(|form| code.contains(form))

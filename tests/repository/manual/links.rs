@@ -77,7 +77,8 @@ fn has_heading(page: &Path, name: &str) -> bool {
 #[test]
 fn every_link_leads_to_a_file_and_a_heading() {
     let others = OUTSIDE_DOCS.map(|page| top().join(page));
-    let (mut checked, mut broken) = (0, Vec::new());
+    let mut checked = 0;
+    let mut broken = Vec::new();
     for page in pages_in_docs().into_iter().chain(others) {
         for link in links(&page) {
             let (file, heading) = link.split_once('#').unwrap_or((&link, ""));

@@ -150,7 +150,9 @@ fn every_block_of_the_pages_gives_the_shown_output() {
 
 /// Returns the number of blocks that were replayed, or the first difference.
 fn type_session(session: &[&str]) -> Result<usize, String> {
-    let (mut shell, mut ids, mut replayed) = (Shell::new(), Ids::default(), 0);
+    let mut shell = Shell::new();
+    let mut ids = Ids::default();
+    let mut replayed = 0;
     for item in session {
         if !links::is_page(Path::new(item)) {
             let output = shell.run(item)?;

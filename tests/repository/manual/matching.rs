@@ -13,8 +13,10 @@ impl Ids {
     }
 
     pub(crate) fn matches(&mut self, expected: &str, output: &str) -> bool {
-        let (expected, output) = (in_order(expected), in_order(output));
-        let (mut expected, mut output) = (words(&expected), words(&output));
+        let expected = in_order(expected);
+        let output = in_order(output);
+        let mut expected = words(&expected);
+        let mut output = words(&output);
         // Short ids are padded with blanks.
         for words in [&mut expected, &mut output] {
             words.dedup_by(|next, last| *next == " " && *last == " ");

@@ -240,7 +240,9 @@ fn find_declared(directory: &Path, found: &mut BTreeMap<String, String>) {
         let source = fs::read_to_string(&path).unwrap_or_default();
         let source = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
         for parts in source.split('"').collect::<Vec<_>>().windows(3) {
-            let (name, between, help) = (parts[0], parts[1], parts[2]);
+            let name = parts[0];
+            let between = parts[1];
+            let help = parts[2];
             let is_name = ["cairn_", "etcd_", "grpc_server_"].iter().any(|prefix| name.starts_with(prefix))
                 && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
             if is_name && between.trim() == "," && help.contains(' ') {

@@ -254,7 +254,8 @@ impl Budget {
 
     /// Updates the memory limit, and the bytes that the process uses. If `used` is `None`, only reservations count.
     pub fn measured(&self, limit: Option<usize>, used: Option<usize>) {
-        let (limit, gauge) = (limit.unwrap_or(usize::MAX).min(usize::MAX / 4), &self.0.gauge);
+        let limit = limit.unwrap_or(usize::MAX).min(usize::MAX / 4);
+        let gauge = &self.0.gauge;
         self.0.limit.store(limit, Relaxed);
         self.pool(DiskReads).update(|usage| usage.capacity = self.disk_threads());
         let memory =

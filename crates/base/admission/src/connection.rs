@@ -171,7 +171,8 @@ impl Connection {
 
 impl Allowance {
     pub(crate) fn resize(&mut self, bytes: usize) {
-        let (account, before) = (&self.0.0, std::mem::replace(&mut self.1, bytes));
+        let account = &self.0.0;
+        let before = std::mem::replace(&mut self.1, bytes);
         account.allowance.fetch_add(bytes.wrapping_sub(before), SeqCst);
         if bytes < before {
             account.returned.notify_one();

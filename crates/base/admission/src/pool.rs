@@ -146,7 +146,8 @@ impl Pool {
     pub(crate) fn waiting(&self) -> Vec<Waiting> {
         let of = |flow: &Flow| {
             let Client { connection, user, .. } = &flow.waiters.values().next()?.client;
-            let (address, requests) = (connection.address().to_owned(), flow.waiters.len());
+            let address = connection.address().to_owned();
+            let requests = flow.waiters.len();
             Some(Waiting { address, user: user.clone(), requests })
         };
         self.state.lock().flows.values().filter_map(of).collect()
@@ -174,7 +175,8 @@ impl Pool {
 
     /// Waits for a grant. Dropping the future leaves the queue.
     pub(crate) async fn grant(self: &Arc<Self>, client: &Client, amount: usize, cost: usize) -> Grant {
-        let ((granted, grant), flow) = (oneshot::channel(), (client.connection.id(), client.class));
+        let (granted, grant) = oneshot::channel();
+        let flow = (client.connection.id(), client.class);
         let waiter = Waiter { client: client.clone(), amount, cost: (cost.max(1) as u128) << 16, granted };
         let _place =
             QueuePosition { pool: self, flow, arrival: self.change(|state| state.enqueue(flow, waiter)) };
@@ -183,7 +185,8 @@ impl Pool {
     }
 
     fn take(self: &Arc<Self>, state: &mut State, client: &Client, amount: usize) -> Grant {
-        let (pool, connection) = (Arc::clone(self), client.connection.clone());
+        let pool = Arc::clone(self);
+        let connection = client.connection.clone();
         let grant =
             Grant { pool, connection, class: client.class, amount, is_promise: self.resource.waits() };
         grant.count(state, 1);
@@ -200,7 +203,8 @@ impl Pool {
     /// Changes the state, and then serves the queue as far as it can.
     fn change<T>(self: &Arc<Self>, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock();
-        let (result, mut served) = (change(&mut state), Vec::new());
+        let result = change(&mut state);
+        let mut served = Vec::new();
         while let Some(waiter) = self.next_to_serve(&state).and_then(|flow| state.pop(flow)) {
             served.push((self.take(&mut state, &waiter.client, waiter.amount), waiter.granted));
         }

@@ -28,7 +28,8 @@ pub struct Refusals(Mutex<VecDeque<Refused>>);
 
 impl Refusals {
     pub(crate) fn record(&self, client: &Client) {
-        let (mut all, address) = (self.0.lock(), client.connection.address());
+        let mut all = self.0.lock();
+        let address = client.connection.address();
         let known = all.iter().position(|one| one.address == address && one.user == client.user);
         let mut refused = known.and_then(|at| all.remove(at)).unwrap_or_else(|| Refused {
             address: address.to_owned(),

@@ -27,7 +27,8 @@ fn budget(mode: Mode, used: usize) -> Budget {
 }
 
 fn reserve(budget: &Budget, resource: Resource, client: &Client, cost: usize, queued: usize) -> Wait {
-    let (budget, client) = (budget.clone(), client.clone());
+    let budget = budget.clone();
+    let client = client.clone();
     Box::pin(async move { budget.reserve(resource, &client, cost, queued).await })
 }
 
@@ -39,7 +40,8 @@ fn fill(budget: &Budget, resource: Resource, client: &Client) -> Vec<Permit> {
 
 #[test]
 fn one_connection_may_use_all_free_memory_but_not_the_floors() {
-    let (budget, proxy) = (budget(Mode::Enforce, 32), client(""));
+    let budget = budget(Mode::Enforce, 32);
+    let proxy = client("");
     let held = [Resource::Watchers, Resource::Calls, Resource::Parts].map(|one| fill(&budget, one, &proxy));
     assert_eq!(held.each_ref().map(Vec::len), [138, 4, 4]);
     assert!(budget.is_short() && budget.usage(Resource::Responses).withheld > 0);
@@ -49,7 +51,8 @@ fn one_connection_may_use_all_free_memory_but_not_the_floors() {
 
 #[test]
 fn small_requests_and_renewals_are_served_while_memory_is_short() {
-    let (budget, heavy) = (budget(Mode::Enforce, 200), client(""));
+    let budget = budget(Mode::Enforce, 200);
+    let heavy = client("");
     let _held = [Resource::Watchers, Resource::Parts].map(|one| fill(&budget, one, &heavy));
     let stream = |client: &Client| StreamBuffer::new(&budget, Some(&client.connection));
     assert!(stream(&heavy).with_stream().is_err() && stream(&client("")).with_stream().is_ok());
@@ -69,7 +72,9 @@ fn small_requests_and_renewals_are_served_while_memory_is_short() {
 
 #[test]
 fn critical_memory_still_admits_one_short_call_per_connection() {
-    let (budget, heavy, modest) = (budget(Mode::Enforce, 230), client(""), client(""));
+    let budget = budget(Mode::Enforce, 230);
+    let heavy = client("");
+    let modest = client("");
     let _held = fill(&budget, Resource::Calls, &heavy);
     let call = |client| budget.charge(Resource::Calls, client, 5_000);
     let first = call(&modest);
@@ -100,7 +105,8 @@ fn connections_with_slow_links_leave_room_for_others() {
     for (resource, count) in
         [Resource::Requests, Resource::Parts].into_iter().flat_map(|one| [(one, 1), (one, 20)])
     {
-        let (budget, slow) = (budget(Mode::Enforce, 32), (0..count).map(|_| client("")).collect::<Vec<_>>());
+        let budget = budget(Mode::Enforce, 32);
+        let slow = (0..count).map(|_| client("")).collect::<Vec<_>>();
         // An upload has not arrived, and a response is not read.
         let mut held = Vec::new();
         for client in &slow {
@@ -172,7 +178,8 @@ fn turns_are_shared_by_user_then_by_connection_and_weighted_by_cost() {
 
 #[test]
 fn report_mode_counts_delays_and_off_mode_counts_nothing() {
-    let (report, off) = (budget(Mode::Report, 32), budget(Mode::Off, 32));
+    let report = budget(Mode::Report, 32);
+    let off = budget(Mode::Off, 32);
     let _held = [&report, &off].map(|budget| fill(budget, Resource::Responses, &client("")));
     let usage = report.usage(Resource::Responses);
     assert_eq!((usage.used, usage.delayed), (1_000 * MIB, 1_000 - 111));
@@ -181,7 +188,8 @@ fn report_mode_counts_delays_and_off_mode_counts_nothing() {
 
 /// A request for a turn that has been polled once, and its permit if it did not wait.
 fn turn(budget: &Budget, resource: Resource, client: &Client, cost: usize) -> Result<Permit, Wait> {
-    let (budget, client) = (budget.clone(), client.clone());
+    let budget = budget.clone();
+    let client = client.clone();
     let mut wait: Wait = Box::pin(async move { budget.reserve(resource, &client, cost, 0).await });
     (&mut wait).now_or_never().map(Result::unwrap).ok_or(wait)
 }
@@ -199,7 +207,8 @@ fn a_cheap_turn_does_not_wait_for_a_round_of_expensive_ones() {
 
 #[test]
 fn writes_are_admitted_by_key_count_and_the_longest_run_alone() {
-    let (budget, many) = (budget(Mode::Enforce, 0), client(""));
+    let budget = budget(Mode::Enforce, 0);
+    let many = client("");
     let write = |client: &Client, keys| turn(&budget, Resource::Writes, client, keys);
     let short: Vec<Permit> = std::iter::from_fn(|| write(&many, 10_000).ok()).take(100).collect();
     assert_eq!(short.len(), 20);
@@ -213,12 +222,15 @@ fn writes_are_admitted_by_key_count_and_the_longest_run_alone() {
 
 #[test]
 fn paced_work_lets_the_thread_poll_and_other_connections_go_first() {
-    let (budget, heavy) = (budget(Mode::Enforce, 0), client(""));
+    let budget = budget(Mode::Enforce, 0);
+    let heavy = client("");
     let done = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
     let count = || done.load(std::sync::atomic::Ordering::Relaxed);
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
         for _ in 0..1_000 {
-            let (budget, heavy, done) = (budget.clone(), heavy.clone(), done.clone());
+            let budget = budget.clone();
+            let heavy = heavy.clone();
+            let done = done.clone();
             tokio::spawn(async move {
                 budget.pace(&heavy, 2_000).await;
                 done.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -235,7 +247,8 @@ fn paced_work_lets_the_thread_poll_and_other_connections_go_first() {
 
 #[test]
 fn requests_that_need_more_memory_do_not_wait_for_each_other() {
-    let (budget, clients) = (budget(Mode::Enforce, 200), [(); 4].map(|()| client("")));
+    let budget = budget(Mode::Enforce, 200);
+    let clients = [(); 4].map(|()| client(""));
     let received = clients
         .each_ref()
         .map(|client| (client, budget.try_reserve(Resource::Requests, client, MIB).unwrap()));

@@ -95,7 +95,9 @@ fn of_member(report: &Report, reports: &[Report]) -> Vec<Problem> {
             && let Some(peer) = reports.iter().find(|peer| peer.name == one.subject && peer.is_up(reports))
         {
             let cause = dial_failure(peer.views(&[*report])).map(|error| format!(" ({error})"));
-            let (from, to, cause) = (report.name, peer.name, cause.unwrap_or_default());
+            let from = report.name;
+            let to = peer.name;
+            let cause = cause.unwrap_or_default();
             let fact = format!("The link from {from} to {to} is down, although both run{cause}.");
             reword(one, &fact, format!("Make {to} reachable at its peer URL {}.", peer.peer_urls.join(",")));
         } else if one.is(Kind::NoLeader)

@@ -6,7 +6,8 @@ pub fn human_size(bytes: u64) -> String {
         return format!("{bytes} B");
     }
     let units = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
-    let (mut value, mut unit) = (bytes as f64, 0);
+    let mut value = bytes as f64;
+    let mut unit = 0;
     while value >= 1000.0 && unit + 1 < units.len() {
         value /= 1000.0;
         unit += 1;
@@ -18,7 +19,8 @@ pub fn human_size(bytes: u64) -> String {
 /// A number of bytes with a binary unit, for output that need not match etcd's.
 pub fn binary_size(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    let (mut value, mut unit) = (bytes as f64, 0);
+    let mut value = bytes as f64;
+    let mut unit = 0;
     // 1,023.95 and more would be rounded up to 1,024.
     while value >= 1023.95 && unit + 1 < units.len() {
         value /= 1024.0;

@@ -40,7 +40,8 @@ fn message(mut data: &[u8], kind: usize, depth: usize) -> Option<Vec<u8>> {
     while !data.is_empty() {
         let key = varint(&mut data)?;
         // As in Go, the number is cut to 32 bits.
-        let (number, wire) = ((key >> 3) as u32, key & 7);
+        let number = (key >> 3) as u32;
+        let wire = key & 7;
         let field = MESSAGES[kind].iter().find(|(known, _)| *known == number).map(|(_, field)| *field);
         let value = match (field, wire) {
             (None, _) => {

@@ -189,7 +189,8 @@ impl Problem {
     /// Replaces the default next step with a more specific one, also at the end of the text.
     #[must_use]
     pub fn instead(self, next_step: impl Into<String>) -> Problem {
-        let (fact, next_step) = (self.text.trim_end_matches(&self.next_step).trim_end(), next_step.into());
+        let fact = self.text.trim_end_matches(&self.next_step).trim_end();
+        let next_step = next_step.into();
         Problem { text: format!("{fact} {next_step}"), next_step, ..self }
     }
 
@@ -236,7 +237,8 @@ pub fn advise_no_replacement(problems: &mut [Problem]) {
 /// Returns a problem if `used` bytes nearly fill the database's quota. A `quota` of 0 means that there is none.
 pub fn of_quota(used: u64, quota: u64) -> Option<Problem> {
     (used.saturating_mul(100).checked_div(quota)? >= WARN_PERCENT.unsigned_abs()).then(|| {
-        let (used, quota) = (binary_size(used), binary_size(quota));
+        let used = binary_size(used);
+        let quota = binary_size(quota);
         Kind::QuotaNearlyReached.advise(format!(
             "The database uses {used} of its quota of {quota}. When it reaches the quota, all writes are refused."
         ))

@@ -313,7 +313,8 @@ mod tests {
             vec![RequestOp { request: Some(request) }]
         }
         let is_simple = |change: fn(&mut TxnRequest)| {
-            let (target, target_union) = (CompareTarget::Mod.into(), Some(TargetUnion::ModRevision(300)));
+            let target = CompareTarget::Mod.into();
+            let target_union = Some(TargetUnion::ModRevision(300));
             let mut txn = TxnRequest {
                 compare: vec![Compare { key: "k".into(), target, target_union, ..Compare::default() }],
                 success: branch(Request::RequestPut(PutRequest { key: "k".into(), ..Default::default() })),

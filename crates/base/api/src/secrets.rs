@@ -62,9 +62,11 @@ pub fn in_message(message: &str) -> String {
 /// A command line without its secrets.
 pub fn in_command_line(words: impl IntoIterator<Item = String>) -> Vec<String> {
     // `awaiting` is the flag whose value is the next word. The shell splits an unquoted PEM key into several words, so all words after the start of a key are hidden.
-    let (mut awaiting, mut follows_key) = (String::new(), false);
+    let mut awaiting = String::new();
+    let mut follows_key = false;
     let shown = words.into_iter().map(|word| {
-        let (flag, body) = (std::mem::take(&mut awaiting), word.trim_start_matches('-'));
+        let flag = std::mem::take(&mut awaiting);
+        let body = word.trim_start_matches('-');
         let is_flag = body.len() < word.len();
         let text = match body.split_once('=') {
             _ if follows_key || !flag.is_empty() && is_secret(&flag, "") => HIDDEN.to_owned(),

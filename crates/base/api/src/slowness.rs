@@ -183,7 +183,9 @@ impl<'a> Window<'a> {
         if let Some(first) = text.get_mut(..1) {
             first.make_ascii_uppercase();
         }
-        let (cause, subject, next_step) = (cause.to_owned(), subject.to_owned(), next_step.to_owned());
+        let cause = cause.to_owned();
+        let subject = subject.to_owned();
+        let next_step = next_step.to_owned();
         self.findings.push(Finding { cause, subject, text, next_step, ended: 0 });
     }
 }

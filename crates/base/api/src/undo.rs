@@ -80,8 +80,8 @@ mod tests {
     fn plans_that_differ_in_any_value_do_not_match() {
         let versions: [Version<'_>; 4] = [None, Some((b"", 2)), Some((b"x", 2)), Some((b"x", 3))];
         let plan = |number: usize| {
-            let (mut sum, version) =
-                (PlanSum::default(), |place: usize| versions[(number >> (2 * place)) % 4]);
+            let mut sum = PlanSum::default();
+            let version = |place: usize| versions[(number >> (2 * place)) % 4];
             sum.add(b"a", version(0), version(1));
             sum.add(b"b", version(2), version(3));
             sum
@@ -94,7 +94,8 @@ mod tests {
 
     #[test]
     fn the_log_needs_no_old_values_of_a_large_revision() {
-        let (mut logged, mut planned) = (PlanSum::default(), PlanSum::default());
+        let mut logged = PlanSum::default();
+        let mut planned = PlanSum::default();
         for key in 0..=MAX_LOGGED_VALUES {
             assert!(key == 0 || !planned.matches(logged.logged()));
             logged.add(&key.to_le_bytes(), None, None);

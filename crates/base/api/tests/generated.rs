@@ -89,7 +89,9 @@ fn methods(descriptors: &FileDescriptorSet) -> Result<String, Box<dyn std::error
                     (true, true) => "BidiStream",
                     (true, false) => return Err(format!("{}: no transport serves it", method.name()).into()),
                 };
-                let (package, service, name) = (file.package(), service.name(), method.name());
+                let package = file.package();
+                let service = service.name();
+                let name = method.name();
                 write!(rows, "{name} \"{package}.{service}\" \"{name}\" {kind}")?;
                 if kind == "Unary" {
                     write!(
@@ -115,7 +117,8 @@ fn log_messages(descriptors: FileDescriptorSet) -> Result<String, Box<dyn std::e
     let pool = DescriptorPool::from_file_descriptor_set(descriptors)?;
     let roots = ["etcdserverpb.InternalRaftRequest", "etcdserverpb.Request"];
     let mut messages = Vec::from_iter(roots.into_iter().filter_map(|name| pool.get_message_by_name(name)));
-    let (mut rows, mut done) = (String::new(), 0);
+    let mut rows = String::new();
+    let mut done = 0;
     while let Some(message) = messages.get(done).cloned() {
         done += 1;
         rows.push_str("&[");

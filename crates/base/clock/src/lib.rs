@@ -23,7 +23,8 @@ pub trait Clock {
 
 /// The output of the future that completes first. `first` wins if both are ready.
 pub async fn race<T>(first: impl Future<Output = T>, second: impl Future<Output = T>) -> T {
-    let (mut first, mut second) = (pin!(first), pin!(second));
+    let mut first = pin!(first);
+    let mut second = pin!(second);
     std::future::poll_fn(|context| match first.as_mut().poll(context) {
         Poll::Pending => second.as_mut().poll(context),
         ready => ready,

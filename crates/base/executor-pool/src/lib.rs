@@ -152,7 +152,8 @@ impl Threads {
             if is_parked {
                 return 0;
             }
-            let (waited, ticks) = (ticks.fetch_add(1, Relaxed), Arc::clone(ticks));
+            let waited = ticks.fetch_add(1, Relaxed);
+            let ticks = Arc::clone(ticks);
             if waited == 0 {
                 runtime.spawn(async move { ticks.store(0, Relaxed) });
             }
@@ -175,7 +176,8 @@ impl Threads {
         }
         let load = load.saturating_sub(core_wait());
         let mut load_period = self.load_period.lock();
-        let (mut width, period) = (self.width.load(Relaxed), now - load_period.since);
+        let mut width = self.width.load(Relaxed);
+        let period = now - load_period.since;
         load_period.load += load;
         if period >= PERIOD {
             let busy = load_period.load.div_duration_f64(period) / BUSY.div_duration_f64(WINDOW);
@@ -213,7 +215,8 @@ mod tests {
 
     #[test]
     fn the_width_follows_the_load() {
-        let (threads, mut now) = (Threads::new(12), Instant::now());
+        let threads = Threads::new(12);
+        let mut now = Instant::now();
         let wait = Cell::new(WINDOW * 9 / 10);
         // In milliseconds.
         let mut width_after = |polls: usize, length: u64, interval: u64| {
@@ -239,10 +242,13 @@ mod tests {
 
     #[test]
     fn a_width_change_moves_tasks_only_to_started_threads() {
-        let (threads, (report, reports)) = (Threads::new(8), channel());
+        let threads = Threads::new(8);
+        let (report, reports) = channel();
         let (stop, stopped) = tokio::sync::watch::channel(());
         for number in 0..4 {
-            let (threads, report, mut stopped) = (Arc::clone(&threads), report.clone(), stopped.clone());
+            let threads = Arc::clone(&threads);
+            let report = report.clone();
+            let mut stopped = stopped.clone();
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             std::thread::spawn(move || {
                 runtime.block_on(async {

@@ -50,7 +50,8 @@ pub(crate) struct Terms {
 
 impl Terms {
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let (mut terms, mut rest) = (Vec::new(), text);
+        let mut terms = Vec::new();
+        let mut rest = text;
         loop {
             let (conditions, after) = conditions(rest)?;
             let end = after.find(|letter: char| !letter.is_ascii_alphabetic()).unwrap_or(after.len());

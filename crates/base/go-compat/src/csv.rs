@@ -10,7 +10,8 @@ pub fn fields(text: &str) -> Result<Vec<String>, String> {
         let column = text.len() - rest.len() + 1;
         Err(format!("parse error on line 1, column {column}: {what}"))
     };
-    let (mut fields, mut rest) = (Vec::new(), text);
+    let mut fields = Vec::new();
+    let mut rest = text;
     loop {
         let mut field = String::new();
         if let Some(mut quoted) = rest.strip_prefix('"') {

@@ -37,7 +37,8 @@ pub fn write_quoted(bytes: &[u8], out: &mut Vec<u8>) {
     // No input byte needs more than four bytes of output.
     out.resize(start + 4 * bytes.len(), 0);
     let room = &mut out[start..];
-    let (mut read, mut written) = (0, 0);
+    let mut read = 0;
+    let mut written = 0;
     while let Some(&byte) = bytes.get(read) {
         let next = bytes.get(read + 1).copied().unwrap_or(0);
         // Test for the start of a multi-byte character. `&` avoids a branch, which binary values would make unpredictable.
@@ -68,7 +69,8 @@ pub fn write_hex_escapes(bytes: &[u8], out: &mut Vec<u8>) {
 const DIGITS: &[u8; 16] = b"0123456789abcdef";
 
 static HEX_ESCAPES: [[u8; 4]; 256] = {
-    let (mut table, mut byte) = ([[0; 4]; 256], 0);
+    let mut table = [[0; 4]; 256];
+    let mut byte = 0;
     while byte < 256 {
         table[byte] = [b'\\', b'x', DIGITS[byte >> 4], DIGITS[byte & 15]];
         byte += 1;
@@ -78,7 +80,8 @@ static HEX_ESCAPES: [[u8; 4]; 256] = {
 
 /// The text of each byte that is not part of a longer character, with its length.
 static QUOTED_BYTES: [([u8; 4], u8); 256] = {
-    let (mut table, mut byte) = ([([0; 4], 0); 256], 0);
+    let mut table = [([0; 4], 0); 256];
+    let mut byte = 0;
     while byte < 256 {
         table[byte] = match byte as u8 {
             letter @ (b'"' | b'\\') => ([b'\\', letter, 0, 0], 2),

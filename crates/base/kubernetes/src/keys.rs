@@ -266,8 +266,9 @@ mod tests {
     #[test]
     fn leases_events_and_namespaces_are_found_below_any_root() {
         let object = |version: &str| format!(r#"{{"apiVersion":"{version}","kind":"Any","metadata":{{}}}}"#);
-        let (lease, core, custom) =
-            (object("coordination.k8s.io/v1"), object("v1"), object("example.com/v1"));
+        let lease = object("coordination.k8s.io/v1");
+        let core = object("v1");
+        let custom = object("example.com/v1");
         for root in [ROOT, "/kubernetes.io/", "/registry/second/", "/a/b/", "/"] {
             for (below, value, expected) in [
                 ("leases/kube-system/kube-scheduler", &lease[..], true),

@@ -105,7 +105,8 @@ pub fn render(value: &[u8], show: Show) -> Option<Rendered> {
 /// Renders two versions of a key for comparison. In the second one, masked values that differ from the first are marked as
 /// changed. A side that is not an object is None.
 pub fn render_pair(before: &[u8], after: &[u8], show: Show) -> [Option<Rendered>; 2] {
-    let (old, new) = (Stored::parse(before), Stored::parse(after));
+    let old = Stored::parse(before);
+    let new = Stored::parse(after);
     let new = new.and_then(|new| new.render(old.as_ref(), show));
     [old.and_then(|old| old.render(None, show)), new]
 }

@@ -205,7 +205,8 @@ fn other_values_are_not_objects_and_encrypted_ones_are_named() {
     for value in [&b""[..], b"text", b"k8s\0", b"k8s\0\xff", br#"{"kind":"Pod"}"#, b"[1]"] {
         assert_eq!(render(value, ALL), None);
     }
-    let (old, new) = (b"k8s:enc:aescbc:v1:key1:\x01", b"k8s:enc:aescbc:v1:key1:\x02");
+    let old = b"k8s:enc:aescbc:v1:key1:\x01";
+    let new = b"k8s:enc:aescbc:v1:key1:\x02";
     assert_eq!(yaml(old), "# Encrypted by the Kubernetes API server with aescbc (16 bytes)\n");
     assert!(diff(old, new, Show::default()).unwrap().ends_with("(16 bytes, changed)\n"));
 }

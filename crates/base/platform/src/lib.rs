@@ -116,7 +116,8 @@ mod tests {
     fn a_removed_file_is_taken_only_without_a_reader() {
         for is_read in [false, true] {
             let dir = tempfile::tempdir().unwrap();
-            let (path, scratch) = (dir.path().join("file"), dir.path().join("scratch"));
+            let path = dir.path().join("file");
+            let scratch = dir.path().join("scratch");
             std::fs::write(&path, "abc").unwrap();
             std::fs::create_dir(&scratch).unwrap();
             let _reader = is_read.then(|| File::open(&path).unwrap());

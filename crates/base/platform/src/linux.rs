@@ -109,7 +109,8 @@ pub fn remove_and_take(path: &Path, scratch: &Path) -> io::Result<Option<File>> 
     if !LOCAL_FILE_SYSTEMS.contains(&file_system(&reader)) {
         return Err(io::ErrorKind::Unsupported.into());
     }
-    let (watched, link) = (scratch.join("watched"), scratch.join("link"));
+    let watched = scratch.join("watched");
+    let link = scratch.join("link");
     std::fs::create_dir(&watched)?;
     let events = inotify::init(inotify::CreateFlags::CLOEXEC)?;
     inotify::add_watch(&events, &watched, inotify::WatchFlags::DELETE_SELF)?;

@@ -100,7 +100,8 @@ mod tests {
         for (took, has_fetched, is_paused) in
             [(20, true, false), (5_000, false, false), (5_000, true, true), (200_000, false, true)]
         {
-            let (file, now) = (CachedFile::new(tempfile::tempfile().unwrap()), Cell::new(Duration::ZERO));
+            let file = CachedFile::new(tempfile::tempfile().unwrap());
+            let now = Cell::new(Duration::ZERO);
             let mut waited = Duration::ZERO;
             for _ in 0..100_000 {
                 let read = || {
@@ -125,7 +126,8 @@ mod tests {
         for folder in [std::env::temp_dir(), "/dev/shm".into()].iter().filter(|folder| folder.exists()) {
             let file = tempfile::tempfile_in(folder).unwrap();
             file.write_all_at(b"cached", 0).unwrap();
-            let (file, mut out) = (CachedFile::new(file), [0; 4]);
+            let file = CachedFile::new(file);
+            let mut out = [0; 4];
             assert!(file.read(2, &mut out) && &out == b"ched", "{folder:?}");
             assert!(!file.read(3, &mut out), "{folder:?}");
         }

@@ -156,7 +156,8 @@ mod tests {
     #[test]
     fn the_space_of_a_file_is_measured_at_its_directory() -> io::Result<()> {
         let temporary = tempfile::tempdir()?;
-        let (directory, path) = (temporary.path().canonicalize()?, temporary.path().join("file"));
+        let directory = temporary.path().canonicalize()?;
+        let path = temporary.path().join("file");
         let file = File::create(&path)?;
         assert_eq!(directory_of(&file).as_ref(), Some(&directory));
         std::fs::remove_file(path)?;

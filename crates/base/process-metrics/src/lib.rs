@@ -71,7 +71,8 @@ pub fn register(registry: &Registry) {
 /// The received and sent bytes over IP, of the whole network namespace, as in Go's client.
 fn octets(netstat: &str) -> Option<(f64, f64)> {
     let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt: "));
-    let (names, values) = (lines.next()?.split(' '), lines.next()?.split(' '));
+    let names = lines.next()?.split(' ');
+    let values = lines.next()?.split(' ');
     let columns: Vec<(&str, &str)> = names.zip(values).collect();
     let value = |name: &str| columns.iter().find(|(column, _)| *column == name)?.1.parse().ok();
     Some((value("InOctets")?, value("OutOctets")?))

@@ -29,7 +29,8 @@ fn generated(kind: &MessageDescriptor, depth: usize, random: &mut Random) -> Dyn
 
 fn value(kind: &Reflected, depth: usize, random: &mut Random) -> Value {
     let any = random.next_u64() >> random.below(64_u64);
-    let (number, length) = (random.pick(&[0, 1, u64::MAX, 1 << 63, any, any]), random.below(8_usize));
+    let number = random.pick(&[0, 1, u64::MAX, 1 << 63, any, any]);
+    let length = random.below(8_usize);
     let letters = ['a', '"', '\\', '\n', '\0', '\x7f', '<', 'é', '\u{2028}', '🪨'];
     match kind {
         Reflected::Bool => Value::Bool(number != 0),

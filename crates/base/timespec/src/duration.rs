@@ -10,7 +10,8 @@ pub(crate) fn ago(text: &str) -> Option<i64> {
     let text = text.strip_suffix("ago").or_else(|| text.strip_prefix(['-', '+'])).unwrap_or(text).trim();
     let article = text.strip_prefix("an ").or_else(|| text.strip_prefix("a "));
     let text = article.map_or_else(|| text.to_owned(), |unit| format!("1 {unit}"));
-    let (mut rest, mut nanos) = (text.as_str(), 0_i128);
+    let mut rest = text.as_str();
+    let mut nanos = 0_i128;
     while !rest.is_empty() {
         let (number, after) = split_while(rest, |letter| letter.is_ascii_digit() || letter == '.');
         let (unit, after) = split_while(after.trim_start(), char::is_alphabetic);

@@ -128,7 +128,8 @@ fn parse_in(text: &str, now: i64, zone: Zone<'_>) -> Result<Time, Error> {
 
 /// The instants at which the clocks of a zone show `shown`, the earliest first: one, or none or two when the offset changes.
 fn instants(shown: NaiveDateTime, zone: Zone<'_>, is_relative: bool) -> Vec<Time> {
-    let (as_utc, nanos) = (shown.and_utc().timestamp(), shown.and_utc().timestamp_subsec_nanos());
+    let as_utc = shown.and_utc().timestamp();
+    let nanos = shown.and_utc().timestamp_subsec_nanos();
     let mut offsets = vec![zone(as_utc - DAY), zone(as_utc + DAY)];
     offsets.dedup();
     let time = |offset| Time { seconds: as_utc - i64::from(offset), nanos, offset, is_relative };
@@ -154,7 +155,8 @@ impl Time {
 
     /// The zone: `UTC`, or an offset such as `+01:00`.
     pub fn zone(&self) -> String {
-        let (sign, minutes) = (if self.offset < 0 { '-' } else { '+' }, self.offset.abs() / 60);
+        let sign = if self.offset < 0 { '-' } else { '+' };
+        let minutes = self.offset.abs() / 60;
         match self.offset {
             0 => "UTC".to_owned(),
             _ => format!("{sign}{:02}:{:02}", minutes / 60, minutes % 60),

@@ -412,7 +412,8 @@ mod tests {
     #[test]
     fn logging_continues_after_a_rename_or_a_truncation() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, old) = (directory.path().join("a.log"), directory.path().join("a.log.1"));
+        let path = directory.path().join("a.log");
+        let old = directory.path().join("a.log.1");
         let mut log = writer(&path);
         log.write_all(b"1\n").unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().mode() & 0o777, MODE);

@@ -42,7 +42,9 @@ pub(super) struct Line {
 impl Line {
     /// Begins a line. `file` is the path of the source file as in `file!()`.
     pub(super) fn new(format: Format, level: Level, at: SystemTime, file: &str, line: u32) -> Line {
-        let (name, time, caller) = (level.name(), timestamp(at), format!("{}:{line}", short(file)));
+        let name = level.name();
+        let time = timestamp(at);
+        let caller = format!("{}:{line}", short(file));
         let head = match format {
             Format::Json => {
                 format!("{{\"level\":\"{name}\",\"ts\":\"{time}\",\"caller\":{},\"msg\":", json(&caller))
@@ -155,7 +157,8 @@ pub(super) fn timestamp(at: SystemTime) -> String {
 /// Parses the `Debug` output of a `SystemTime`.
 pub(super) fn time_of(text: &str) -> Option<SystemTime> {
     let (seconds, nanos) = text.strip_prefix("SystemTime { tv_sec: ")?.split_once(", tv_nsec: ")?;
-    let (seconds, nanos) = (seconds.parse().ok()?, nanos.strip_suffix(" }")?.parse().ok()?);
+    let seconds = seconds.parse().ok()?;
+    let nanos = nanos.strip_suffix(" }")?.parse().ok()?;
     UNIX_EPOCH.checked_add(Duration::new(seconds, nanos))
 }
 

@@ -72,7 +72,8 @@ impl Queue {
     pub(crate) fn drain(&self) {
         let mut state = self.shared.lock();
         let until = state.pushed;
-        let (mut seen, mut since) = (state.written, Instant::now());
+        let mut seen = state.written;
+        let mut since = Instant::now();
         while state.written < until && since.elapsed() < DRAIN_TIMEOUT {
             let waited = self.shared.changed.wait_timeout(state, Duration::from_millis(100));
             state = waited.unwrap_or_else(PoisonError::into_inner).0;

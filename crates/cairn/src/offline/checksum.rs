@@ -39,7 +39,8 @@ pub(super) fn check_during<T>(
     scope(|scope| {
         let thread = Builder::new().name("checksum".to_owned());
         let thread = thread.spawn_scoped(scope, || digests(file, length - LENGTH as u64));
-        let (thread, result) = (thread.map_err(Error::io("read", path))?, work());
+        let thread = thread.map_err(Error::io("read", path))?;
+        let result = work();
         let digests = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         let [stored, found] = digests.map_err(Error::io("read", path))?;
         if stored == found { result } else { Err(Error::Digest(stored, found)) }
@@ -48,7 +49,9 @@ pub(super) fn check_during<T>(
 
 /// Returns the digest that is stored after the first `size` bytes, and the computed digest of those bytes. Only positioned reads are used, because the caller's thread uses the file's offset.
 fn digests(file: &File, size: u64) -> io::Result<[[u8; LENGTH]; 2]> {
-    let (mut stored, mut found, mut buffer) = ([0; LENGTH], Digest::default(), vec![0; STEP]);
+    let mut stored = [0; LENGTH];
+    let mut found = Digest::default();
+    let mut buffer = vec![0; STEP];
     file.read_exact_at(&mut stored, size)?;
     for at in (0..size).step_by(STEP) {
         let piece = &mut buffer[..(size - at).min(STEP as u64) as usize];

@@ -47,7 +47,8 @@ fn hash(reader: &mut Reader<impl Read + Seek>, revision: i64) -> Result<HashKv, 
     let last = if revision == 0 { i64::MAX } else { revision };
     let (is_ambiguous, kept) = kept(reader, last, compact_revision)?;
     let mut kept = kept.into_iter().peekable();
-    let (mut hash, mut current_revision) = (crc32c::crc32c(rows::BUCKET), compact_revision.max(1));
+    let mut hash = crc32c::crc32c(rows::BUCKET);
+    let mut current_revision = compact_revision.max(1);
     reader.for_each(rows::BUCKET, |name, record| {
         let (at, _) = rows::revision(name)?;
         rows::key(name, record)?;
@@ -116,7 +117,8 @@ mod tests {
     /// A few keys are written and deleted. A compaction may be scheduled or finished, and a restore may have raised the revision.
     fn database(random: &mut Random) -> (Vec<u8>, i64) {
         let mut writer = bolt::Writer::create(Cursor::new(Vec::new())).unwrap();
-        let (mut live, mut raised) = (BTreeMap::new(), 0);
+        let mut live = BTreeMap::new();
+        let mut raised = 0;
         let current = 1 + random.below(12_i64);
         for main in 2..=current {
             if raised == 0 && random.one_in(25) {
@@ -126,8 +128,8 @@ mod tests {
             }
             let first = random.below(3_u8);
             for sub in 0..random.pick(&[1, 1, 2]) {
-                let (key, name) =
-                    (Bytes::from(vec![(first + sub) % 3]), Revision::new(main, sub.into()).to_row_key());
+                let key = Bytes::from(vec![(first + sub) % 3]);
+                let name = Revision::new(main, sub.into()).to_row_key();
                 let mut pair = KeyValue { key: key.clone(), ..KeyValue::default() };
                 let before = live.remove(&key);
                 let is_tombstone = before.is_some() && random.percent(70);

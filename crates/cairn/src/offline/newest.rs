@@ -18,7 +18,8 @@ pub(crate) async fn restore(member: Config) -> Result<bool, String> {
 async fn attempt(member: &Config) -> Result<bool, Failure> {
     let backups = member.backup.as_ref().expect("the flag is refused without --backup-url");
     let report = |reason: &str| tracing::info!(reason, "waiting for the restore");
-    let (store, machine) = (Store { report, ..backups.store() }, EmptyMachine::new(member));
+    let store = Store { report, ..backups.store() };
+    let machine = EmptyMachine::new(member);
     let Some(chosen) = store.unattended(&machine).await? else { return Ok(false) };
     let choice = &chosen.choice;
     let mut options = Restore {

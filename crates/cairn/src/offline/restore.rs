@@ -145,7 +145,8 @@ pub fn restore(options: &Restore, progress: Progress<'_>) -> Result<Restored, Er
         ))
     })?;
     let ids: Vec<u64> = initial_members.keys().copied().collect();
-    let (member_id, cluster_id) = (own.id, server::cluster_id(&ids));
+    let member_id = own.id;
+    let cluster_id = server::cluster_id(&ids);
     let initial_members: Vec<apply::Member> = initial_members.into_values().collect();
     make_room(options)?;
     let file = File::open(&options.snapshot).map_err(Error::io("open", &options.snapshot))?;
@@ -202,7 +203,8 @@ fn load(
             options.bump,
         )
     };
-    let (restored, total) = (restored.map_err(Error::State)?, backend.size());
+    let restored = restored.map_err(Error::State)?;
+    let total = backend.size();
     progress(Phase::Opening, 0, total);
     let rows = options.rebuilt.clone().and_then(|rebuilt| rebuilt.rows);
     let shared = restored.open(backend, rows).map_err(Error::State)?;
@@ -243,7 +245,8 @@ pub(crate) fn make_room(options: &Restore) -> Result<(), Error> {
     if server::listing(&place).is_ok_and(is_unused) {
         set_aside_unused(&place)?;
     }
-    let (data, log) = (resolve(&options.data_dir)?, options.wal_dir.as_deref().map(resolve).transpose()?);
+    let data = resolve(&options.data_dir)?;
+    let log = options.wal_dir.as_deref().map(resolve).transpose()?;
     if !options.allows_other_files && !is_free(&options.data_dir, log.as_deref()) {
         return Err(Error::DataDir(options.data_dir.clone()));
     }

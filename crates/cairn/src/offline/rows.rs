@@ -41,7 +41,8 @@ pub(super) struct LiveKeys(pub(super) HashMap<Vec<u8>, Revision>);
 impl LiveKeys {
     /// Applies the next row, and returns its revision.
     pub(super) fn add(&mut self, name: &[u8], record: &[u8]) -> Result<Revision, Error> {
-        let ((at, is_tombstone), key) = (revision(name)?, key(name, record)?);
+        let (at, is_tombstone) = revision(name)?;
+        let key = key(name, record)?;
         if is_tombstone {
             self.0.remove(&key);
         } else {

@@ -44,7 +44,9 @@ fn read(path: &Path, file: &File, mut progress: Progress<'_>) -> Result<Status, 
     let file = ProgressReader::new(file, Phase::Reading, &mut progress).map_err(Error::io("read", path))?;
     let mut reader = Reader::open(file).map_err(Error::Database)?;
     let names: Vec<Vec<u8>> = reader.buckets().map(<[u8]>::to_vec).collect();
-    let (mut hash, mut revision, mut version) = (0, 0, String::new());
+    let mut hash = 0;
+    let mut revision = 0;
+    let mut version = String::new();
     let mut keys = LiveKeys::default();
     for name in names {
         hash = crc32c::crc32c_append(hash, &name);

@@ -163,8 +163,9 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
         return block_on(async || {
             let choice = store.choose(wanted).await?;
             let found = choice.report_caveats(backup::preview(&choice.archive, wanted).await?);
-            let (state, cluster, from) =
-                (described(found.moment), choice.archive.cluster, objects(&found.route));
+            let state = described(found.moment);
+            let cluster = choice.archive.cluster;
+            let from = objects(&found.route);
             Ok(format!("would restore {state}, of cluster {cluster:x} from {from}\n"))
         });
     }
@@ -190,7 +191,8 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
 
 /// How much a restore raises revisions.
 fn bump(call: &Call, found: &RestorePoint) -> u64 {
-    let (revision, highest) = (found.moment.revision, found.highest_revision);
+    let revision = found.moment.revision;
+    let highest = found.highest_revision;
     if !call.flags.is_given("bump-revision") {
         return backup::default_bump(revision, highest);
     }
@@ -223,7 +225,8 @@ fn save(call: &Call) -> Result<String, Failure> {
             (scratch, PathBuf::from(to))
         }
     };
-    let (wanted, store) = (wanted_exactly(call)?, store(call)?);
+    let wanted = wanted_exactly(call)?;
+    let store = store(call)?;
     let found = block_on(async || save_to(&store.choose(wanted).await?, scratch.path(), &to).await)?;
     if argument(call)? == "-" {
         io::copy(&mut File::open(&to)?, &mut tty::stdout()).and_then(|_| tty::stdout().flush())?;
@@ -250,10 +253,12 @@ fn progress() -> impl FnMut(&str, u64, u64) {
 }
 
 fn verify(call: &Call) -> Result<String, Failure> {
-    let (scope, store) = ((timeline(call)?, call.flags.is_set("all")), store(call)?);
+    let scope = (timeline(call)?, call.flags.is_set("all"));
+    let store = store(call)?;
     let scratch = temporary::directory()?;
     let verified = block_on(async || {
-        let (archive, mut line) = (archive(&store, call).await?, Line::new());
+        let archive = archive(&store, call).await?;
+        let mut line = Line::new();
         Ok(backup::verify(&archive, scope, scratch.path(), &mut |what, done, total| {
             line.draw(what, done, total)
         })
@@ -275,7 +280,8 @@ fn prune(call: &Call) -> Result<String, Failure> {
         return Err(Failure::args(why));
     }
     let retention: Retention = keep.parse()?;
-    let (timeline, store) = (timeline(call)?, store(call)?);
+    let timeline = timeline(call)?;
+    let store = store(call)?;
     block_on(async || {
         let archive = archive(&store, call).await?;
         let surplus = Surplus::of(&archive, timeline, retention).await?;
@@ -287,11 +293,13 @@ fn prune(call: &Call) -> Result<String, Failure> {
 }
 
 fn delete(call: &Call) -> Result<String, Failure> {
-    let (name, store) = (argument(call)?, store(call)?);
+    let name = argument(call)?;
+    let store = store(call)?;
     block_on(async || {
         let archive = archive(&store, call).await?;
         let surplus = Surplus::named(&archive, name).await?;
-        let (lost, damage) = (lost(&surplus), surplus.damage.join("; "));
+        let lost = lost(&surplus);
+        let damage = surplus.damage.join("; ");
         if !lost.is_empty() && !damage.is_empty() && !call.flags.is_set("force") {
             return Err(Failure::from(format!(
                 "nothing was deleted: {damage}, and without {name} nothing could be restored {lost}. `cairn \
@@ -338,7 +346,8 @@ fn retire(call: &Call) -> Result<String, Failure> {
 
 /// Describes the backup files of a route.
 fn objects(route: &Route) -> String {
-    let (name, bytes) = (&route.full.name, human_size(route.log.iter().map(|part| part.size).sum()));
+    let name = &route.full.name;
+    let bytes = human_size(route.log.iter().map(|part| part.size).sum());
     match route.log.len() {
         0 => name.clone(),
         1 => format!("{name} and 1 incremental backup ({bytes})"),

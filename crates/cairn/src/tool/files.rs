@@ -39,7 +39,8 @@ pub(super) fn defragment(call: &Call) -> Result<String, Failure> {
     let (before, after) = retry_while_in_use(call, defragment)
         .map_err(|error| Failure::from(format!("Failed to defragment etcd data[{dir}] ({error})")))?;
     // The summary goes to standard error, like etcdutl's messages, since it is not meant for programs.
-    let (before, after) = (human_size(before), human_size(after));
+    let before = human_size(before);
+    let after = human_size(after);
     eprintln!("defragmented {dir} from {before} to {after} in {:.1} s", began.elapsed().as_secs_f64());
     Ok(String::new())
 }

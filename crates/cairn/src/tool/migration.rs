@@ -49,7 +49,8 @@ fn member_dirs(call: &Call) -> Result<DataDir, Failure> {
     if !has_member(&dirs)
         && let Some(meant) = below.find(|dir| has_member(&DataDir::new(dir, None)))
     {
-        let (given, meant) = (dirs.root().display(), tty::shell::path(&meant));
+        let given = dirs.root().display();
+        let meant = tty::shell::path(&meant);
         return Err(format!("{given} is not a data directory; did you mean --data-dir {meant}?").into());
     }
     Ok(dirs)

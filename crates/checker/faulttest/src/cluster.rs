@@ -286,7 +286,8 @@ impl Cluster {
 
     /// Starts a server, unless it has a process or is retired.
     pub(crate) fn start(&self, index: usize) -> Result<()> {
-        let (node, ServerBinary { path, flags, .. }) = (&self.nodes[index], self.server(index));
+        let node = &self.nodes[index];
+        let ServerBinary { path, flags, .. } = self.server(index);
         if self.is_present(index) && node.process.borrow().is_none() {
             node.process.replace(Some(child::wrap(node.settings.borrow().launch(path, flags))?.spawn()?));
         }

@@ -108,7 +108,8 @@ impl<'a> Nemesis<'a> {
         is_alone: bool,
     ) -> Result<Option<String>> {
         let Self { run, cluster, .. } = self;
-        let (fault, name) = (scheduled.fault, scheduled.fault.name());
+        let fault = scheduled.fault;
+        let name = scheduled.fault.name();
         let layer = fault.layer().expect("it has a turn");
         if leader.is_none() {
             run.sleep_unless_stopped(scheduled.delay).await;
@@ -229,7 +230,8 @@ impl<'a> Nemesis<'a> {
     ) -> Result<()> {
         let Self { run, cluster, .. } = self;
         let links = &cluster.links;
-        let (target, leader) = (targets[0], leader.context("no member was the leader"));
+        let target = targets[0];
+        let leader = leader.context("no member was the leader");
         let others: Vec<usize> = (0..cluster.size()).filter(|other| !targets.contains(other)).collect();
         let cut = |pairs: Vec<_>| {
             pairs.into_iter().for_each(|(one, other)| links.set_both(one, other, Link::Stalled))

@@ -53,7 +53,8 @@ pub(crate) fn text(checked_run: &CheckedRun) -> String {
 
 fn row(workload: Workload, verdict: HistoryVerdict, tally: &Tally) -> String {
     let Tally { reads, writes, failed, unknown, .. } = tally;
-    let (name, label) = (workload.name(), verdict_label(verdict));
+    let name = workload.name();
+    let label = verdict_label(verdict);
     format!("{name:<12} {label:<10} {:>7} succeeded, {failed} failed, {unknown} unknown", reads + writes)
 }
 

@@ -120,7 +120,8 @@ pub(crate) fn read<'a>(
     let mut parser = Parser { line: text, at: 0 };
     let mut close = parser.peek().filter(|first| b"[(".contains(first)).map(closing);
     parser.at += usize::from(close.is_some());
-    let (mut line, mut counted) = (1, 0);
+    let mut line = 1;
+    let mut counted = 0;
     while let Some(next) = parser.peek() {
         if close.take_if(|close| *close == next).is_some() {
             parser.at += 1;

@@ -18,7 +18,8 @@ const EXPECTED: &str =
 /// Returns the reason if there is no verdict.
 pub fn check_jepsen_history(text: &str) -> Result<(Workload, Tally, Vec<Finding>), String> {
     let (operations, keys) = parse(text)?;
-    let (mut tally, mut findings) = (Tally::default(), Findings::default());
+    let mut tally = Tally::default();
+    let mut findings = Findings::default();
     operations.iter().for_each(|operation| tally.add(operation));
     let first = operations.iter().find(|operation| operation.is_ok()).ok_or("no operation succeeded")?;
     let workload = if first.function == "txn" { Workload::Appends } else { Workload::Registers };
@@ -43,8 +44,11 @@ pub fn check_jepsen_history(text: &str) -> Result<(Workload, Tally, Vec<Finding>
 
 /// The operations of the clients, and the `:key` of each.
 fn parse(text: &str) -> Result<(Vec<Operation<'_>>, Vec<Value<'_>>), String> {
-    let (mut operations, mut keys, mut open) = (Vec::new(), Vec::new(), HashMap::new());
-    let (mut time, mut last_index) = (0, None);
+    let mut operations = Vec::new();
+    let mut keys = Vec::new();
+    let mut open = HashMap::new();
+    let mut time = 0;
+    let mut last_index = None;
     edn::read(text, |line, mut map| {
         let process = match map.take("process") {
             Value::Int(process) => process,
@@ -81,8 +85,8 @@ fn registers<'a>(
     let mut has_versions = None;
     let mut registers = BTreeMap::<_, Vec<_>>::new();
     for (mut operation, mut key) in operations.into_iter().zip(keys) {
-        let (mut input, mut output) =
-            (&operation.input, if operation.is_ok() { &operation.output } else { &operation.input });
+        let mut input = &operation.input;
+        let mut output = if operation.is_ok() { &operation.output } else { &operation.input };
         if has_pairs {
             match (input.list(), output.list()) {
                 (Some([name, invoked]), Some([same, completed])) if name == same => {

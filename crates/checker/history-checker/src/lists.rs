@@ -39,7 +39,8 @@ type Elements<'a> = BTreeSet<(&'a Value<'a>, &'a Value<'a>)>;
 pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Result<(), String> {
     let mut transactions: Vec<_> = operations.iter().filter(|one| one.outcome != Outcome::Failed).collect();
     transactions.sort_by_key(|transaction| transaction.begun);
-    let (mut all_steps, mut appended) = (Vec::new(), Elements::new());
+    let mut all_steps = Vec::new();
+    let mut appended = Elements::new();
     for transaction in &transactions {
         let expected = "expected a :txn of [:r key list] and [:append key element], completed as invoked";
         let steps = steps(transaction).ok_or_else(|| transaction.unsupported(expected))?;
@@ -85,7 +86,8 @@ fn rank<'a>(
     all_steps: &[Steps<'a>],
     appended: &Elements<'a>,
 ) -> Result<Vec<Ranks<'a>>, Proof> {
-    let (mut longest, mut ranks) = (BTreeMap::new(), BTreeMap::new());
+    let mut longest = BTreeMap::new();
+    let mut ranks = BTreeMap::new();
     for (at, steps) in all_steps.iter().enumerate() {
         let client = transactions[at].process;
         for &(key, step) in steps {
@@ -172,7 +174,8 @@ fn place(transactions: &[&Operation<'_>], all_steps: &[Steps<'_>], ranks: &[Rank
         return Err(("stale-list", reason, vec![read, late]));
     }
     // Every unplaced transaction waits for another. Follow that chain from `late`, until a transaction repeats or one began after `late` had ended.
-    let (mut cycle, mut last) = (vec![late], late);
+    let mut cycle = vec![late];
+    let mut last = late;
     while !transactions[late].precedes(transactions[last])
         && let Some((next, ..)) = unplaced.before(last, ranks).max()
     {

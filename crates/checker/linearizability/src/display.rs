@@ -94,7 +94,8 @@ impl fmt::Display for Body {
 impl fmt::Display for KeyValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let KeyValue { key, value, create_revision, mod_revision, version, .. } = self;
-        let (key, value) = (Text(key), Text(value));
+        let key = Text(key);
+        let value = Text(value);
         write!(f, "{key}={value} created {create_revision} changed {mod_revision} version {version}")
     }
 }

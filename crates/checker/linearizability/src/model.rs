@@ -225,7 +225,8 @@ fn run(
     at: Revision,
     emit: &mut dyn FnMut(State, bool),
 ) {
-    let (mut state, mut wrote) = (state, false);
+    let mut state = state;
+    let mut wrote = false;
     match (op, response) {
         (Op::Txn { compare, success, failure }, response) => {
             let (succeeded, responses) = match response {
@@ -454,7 +455,8 @@ pub(super) fn parts(history: &History) -> Vec<Part> {
         for call in calls.iter().filter(|call| call.response.as_ref().is_some_and(wrote)) {
             changes.entry(call.revision.unwrap_or(0)).or_default();
         }
-        let (complete, known_revisions) = (history.all.is_some(), Rc::clone(&known_revisions));
+        let complete = history.all.is_some();
+        let known_revisions = Rc::clone(&known_revisions);
         list.push(Part { calls, keys: names.len(), changes, complete, known_revisions }.renumber_keys());
     }
     list
@@ -484,7 +486,8 @@ impl KeyGroups {
     }
 
     fn join(&mut self, a: u32, b: u32) {
-        let (a, b) = (self.root(a as usize), self.root(b as usize));
+        let a = self.root(a as usize);
+        let b = self.root(b as usize);
         self.0[a] = b;
     }
 }

@@ -126,7 +126,8 @@ pub fn search(model: &impl Model, max_steps: usize) -> Result<usize, SearchError
     let start = model.start();
     let untried = search.next(&start, &mut steps);
     let mut path = vec![Choice { chosen: None, untried }];
-    let (mut furthest, mut stuck_at) = (Vec::new(), search.candidates());
+    let mut furthest = Vec::new();
+    let mut stuck_at = search.candidates();
     // The length of the prefix that `furthest` still shares with the path.
     let mut shared = 0;
     while let Some(top) = path.last_mut() {

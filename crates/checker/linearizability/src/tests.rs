@@ -123,7 +123,8 @@ fn linearizable_history(seed: u64, requests: u64) -> History {
     let mut revision = 1;
     for number in 0..requests {
         let at = 10 * number;
-        let (begun, ended) = (at.saturating_sub(random.below(60)), at + random.below(60));
+        let begun = at.saturating_sub(random.below(60));
+        let ended = at + random.below(60);
         let key = vec![b'a' + random.below(3) as u8];
         let happens = !random.one_in(8);
         let is_completed = happens && !random.one_in(5);

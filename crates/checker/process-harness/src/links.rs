@@ -136,7 +136,8 @@ impl Links {
     pub fn add_front(&self, index: usize, front: &Port, target: &Port) -> Result<()> {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, front.number()))?;
         listener.set_nonblocking(true)?;
-        let (state, target) = (self.state.subscribe(), target.number());
+        let state = self.state.subscribe();
+        let target = target.number();
         self.runtime.spawn(async move {
             let Ok(listener) = TcpListener::from_std(listener) else { return };
             while let Ok((caller, _)) = listener.accept().await {
@@ -426,7 +427,8 @@ mod tests {
     fn bytes_queue_for_the_bandwidth_of_their_link_but_not_for_its_delay() {
         let round_trips = [2, 2, 80].map(Duration::from_millis).into();
         let distance = Distance { round_trips, bits_per_second: Some(8_000) };
-        let (state, now) = (State { distance, ..State::default() }, Instant::now());
+        let state = State { distance, ..State::default() };
+        let now = Instant::now();
         let arrival = |direction| (state.reserve(direction, 1_000, now).1 - now).as_millis();
         assert_eq!([(0, 2), (0, 2), (2, 0), (0, 1)].map(arrival), [1_040, 2_040, 1_040, 1_001]);
     }

@@ -78,9 +78,11 @@ impl Member {
 
     /// The member's command line for `program`. `flags` come last, so they override the member's own flags.
     pub fn launch(&self, program: &Path, flags: &[String]) -> Launch {
-        let (client, peer) = (self.client.url(), self.peer_url(&self.peer));
+        let client = self.client.url();
+        let peer = self.peer_url(&self.peer);
         let secure = self.secure.as_ref().map(|port| format!(",{}", port.secure_url())).unwrap_or_default();
-        let (listened, advertised) = (format!("{client}{secure}"), self.advertised());
+        let listened = format!("{client}{secure}");
+        let advertised = self.advertised();
         let optional = [("initial-cluster-state", self.state), ("replica-of", &self.sources)];
         let optional = optional.iter().filter(|(_, value)| !value.is_empty());
         let mut arguments = usual_flags(

@@ -89,7 +89,8 @@ impl Process {
     /// # Errors
     /// Fails if the program does not exist.
     pub fn spawn(program: &Path, arguments: &[String], environment: &[(String, String)]) -> Result<Self> {
-        let (arguments, environment) = (arguments.to_vec(), environment.to_vec());
+        let arguments = arguments.to_vec();
+        let environment = environment.to_vec();
         Launch { program: program.to_owned(), arguments, environment, log: None }.spawn()
     }
 
@@ -202,7 +203,8 @@ impl Drop for Process {
 fn poll<T>(limit: Duration, mut check: impl FnMut() -> Option<T>) -> Option<T> {
     let begun = Instant::now();
     loop {
-        let (waited, found) = (begun.elapsed(), check());
+        let waited = begun.elapsed();
+        let found = check();
         if found.is_some() || waited > limit {
             return found;
         }

@@ -87,7 +87,8 @@ mod tests {
 
     #[test]
     fn weighted_picks_follow_their_weights() {
-        let (mut random, mut times) = (Random::new(1), [0; 3]);
+        let mut random = Random::new(1);
+        let mut times = [0; 3];
         (0..10_000).for_each(|_| times[random.weighted(&[(1, 0), (0, 1), (3, 2)])] += 1);
         assert!((2_200..2_800).contains(&times[0]) && times[1] == 0, "{times:?}");
     }

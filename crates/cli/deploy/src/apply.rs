@@ -127,7 +127,8 @@ fn converge(
     files: BTreeMap<String, Files>,
     packages: BTreeMap<String, Vec<u8>>,
 ) -> Result<String, String> {
-    let (dir, is_dry) = (Folder::named(call), call.flags.is_set("dry-run"));
+    let dir = Folder::named(call);
+    let is_dry = call.flags.is_set("dry-run");
     let mut real_world = RealWorld {
         dir,
         goal,
@@ -233,7 +234,9 @@ fn read_folder(call: &Call, dir: &Path) -> Result<(Goal, BTreeMap<String, Files>
 
 /// Opens an SSH session to each machine, and locks the machine unless this is a dry run. The sessions are opened one after the other, since `ssh` may prompt the operator. Listed machines come before removed ones.
 fn connect(call: &Call, real_world: &mut RealWorld) -> Result<(), String> {
-    let (goal, run, mut password) = (real_world.goal, files::random(2)?, None);
+    let goal = real_world.goal;
+    let run = files::random(2)?;
+    let mut password = None;
     for host in goal.contacted() {
         let is_absent = goal.history.absent.contains(host);
         let opened = match Session::open(host, call.flags.text("ssh-user"), &mut password) {

@@ -41,7 +41,10 @@ impl Assignment {
     /// Reads the value at the start of `text` into `self`, and returns how many bytes of `text` it occupies.
     fn read_value(&mut self, text: &str) -> usize {
         // A quote opens a string only before the first unquoted (bare) character. `kept` is the length of the value without unquoted blanks at its end.
-        let (mut chars, mut quote, mut is_bare, mut kept) = (text.char_indices(), None, false, 0);
+        let mut chars = text.char_indices();
+        let mut quote = None;
+        let mut is_bare = false;
+        let mut kept = 0;
         let end = loop {
             let Some((at, c)) = chars.next() else { break text.len() };
             match (quote, c) {
@@ -73,7 +76,8 @@ impl Assignment {
 
     /// The value that the operator intended, without a trailing comment, and in a spelling that every release accepts. No error message shows a secret.
     pub(crate) fn intended_value(&self) -> Result<String, String> {
-        let (name, flag) = (&self.name, flag_of(&self.name));
+        let name = &self.name;
+        let flag = flag_of(&self.name);
         if !self.has_name() || self.value.contains('\0') {
             return Err("expected NAME=VALUE, or a comment that begins with #".to_owned());
         } else if self.has_open_quote {
@@ -107,7 +111,8 @@ impl Assignment {
 }
 
 pub(crate) fn assignments(text: &str) -> Vec<Assignment> {
-    let (mut found, mut end) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut end = 0;
     while let Some(skipped) = text[end..].find(|c| !" \t\r\n".contains(c)) {
         let start = end + skipped;
         let row = text[start..].split(['\n', '\r']).next().unwrap_or_default();
@@ -145,7 +150,8 @@ pub(crate) fn line(name: &str, value: &str) -> String {
 
 /// Rewrites a file so that systemd reads the intended values. An error has the line number and the reason.
 pub(crate) fn corrected(text: &str) -> Result<String, (usize, String)> {
-    let (mut result, mut end) = (String::new(), 0);
+    let mut result = String::new();
+    let mut end = 0;
     // Before version 254, systemd continues a comment that ends with a backslash on the next line, so a space is added after the backslash.
     let comments = |text: &str| text.replace("\\\n", "\\ \n");
     for one in assignments(text) {

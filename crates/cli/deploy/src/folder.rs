@@ -127,7 +127,8 @@ impl Folder {
 
     /// Derives and checks the settings of `hosts`, with the shared files that they name. Also returns warnings.
     pub(crate) fn settings(&self, hosts: &[String]) -> Result<(BTreeMap<String, Files>, String), String> {
-        let ([members, standbys], mut warnings) = (self.lists()?, BTreeSet::new());
+        let [members, standbys] = self.lists()?;
+        let mut warnings = BTreeSet::new();
         let mut all = BTreeMap::new();
         for host in hosts {
             let around = texts::generated(host, &members, &standbys);

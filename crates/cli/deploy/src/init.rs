@@ -53,7 +53,8 @@ the settings, and issues no certificates to revoked users and machines.",
 fn run(call: &Call) -> Result<String, Failure> {
     let dir = Folder::named(call);
     let mut folder = Folder::open(dir)?;
-    let (certs, known) = (folder.certs.clone(), folder.lists()?);
+    let certs = folder.certs.clone();
+    let known = folder.lists()?;
     let signer = cert::signer(call, &certs)?;
     change_lists(call, &mut folder)?;
     let lists = folder.lists()?;
@@ -70,7 +71,9 @@ fn run(call: &Call) -> Result<String, Failure> {
         users.insert(KUBERNETES.to_owned());
     }
 
-    let (mut hosts, reissued, mut notes) = (lists.concat(), listed(call, "reissue")?, String::new());
+    let mut hosts = lists.concat();
+    let reissued = listed(call, "reissue")?;
+    let mut notes = String::new();
     if let Some(host) = reissued.iter().find(|host| !hosts.contains(host)) {
         return Err(Failure::args(format!(
             "--reissue: the cluster folder does not list {host} as a member or standby"
@@ -144,8 +147,11 @@ fn hosts_in(words: &[String]) -> Result<Vec<String>, Failure> {
 
 /// Applies the hosts, `--standby`, `--remove` and `--promoted` to the folder's lists of machines. If hosts are given, they must include all current members; otherwise machines that were meant as a second cluster would join the first.
 fn change_lists(call: &Call, folder: &mut Folder) -> Result<(), Failure> {
-    let ([mut members, mut standbys], dir) = (folder.lists()?, folder.dir.display());
-    let (given, added, removed) = (hosts_in(&call.args)?, listed(call, "standby")?, listed(call, "remove")?);
+    let [mut members, mut standbys] = folder.lists()?;
+    let dir = folder.dir.display();
+    let given = hosts_in(&call.args)?;
+    let added = listed(call, "standby")?;
+    let removed = listed(call, "remove")?;
     hosts_in(&[&given[..], &added, &removed].concat())?;
     if call.flags.is_set("promoted") {
         if standbys.is_empty() {

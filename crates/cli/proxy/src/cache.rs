@@ -75,7 +75,8 @@ impl Cache {
         let size = request.len() + encoded.len();
         if size <= MAX_BYTES / 16 && generation == kept.generation {
             // Copied, since slices would keep the whole buffer of the connection.
-            let (request, encoded) = (Bytes::copy_from_slice(request), Bytes::copy_from_slice(encoded));
+            let request = Bytes::copy_from_slice(request);
+            let encoded = Bytes::copy_from_slice(encoded);
             kept.forget(&request);
             kept.bytes += size;
             kept.order.push_back((now, request.clone()));

@@ -120,7 +120,8 @@ mod tests {
     }
 
     fn discovery(name: &str, insecure: bool) -> Discovery {
-        let (domain, name) = ("example.com".to_owned(), name.to_owned());
+        let domain = "example.com".to_owned();
+        let name = name.to_owned();
         Discovery { domain, name, insecure, ca: String::new() }
     }
 

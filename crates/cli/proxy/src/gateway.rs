@@ -68,14 +68,16 @@ impl Config {
         // Each client needs a second connection to the cluster.
         let limit = ConnectionLimit::new((running.connections / 2).max(1));
         let listener = Listener::from(listener).limited(limit).listen().map_err(|error| error.to_string())?;
-        let (remotes, relay) = (Arc::new(Remotes::new(records)), Arc::new(Relay::new()));
+        let remotes = Arc::new(Remotes::new(records));
+        let relay = Arc::new(Relay::new());
         let endpoints: Vec<&str> = remotes.all.iter().map(|remote| remote.address.as_str()).collect();
         tracing::info!(address = %at, ?endpoints, "ready to proxy client requests");
         (running.ready)();
         let monitor = tokio::spawn(Arc::clone(&remotes).monitor(self.retry_delay));
         let serve = |incoming: tls::Incoming| match incoming.into_tokio() {
             Ok((client, _)) => {
-                let (remotes, relay) = (Arc::clone(&remotes), Arc::clone(&relay));
+                let remotes = Arc::clone(&remotes);
+                let relay = Arc::clone(&relay);
                 tokio::spawn(async move { remotes.serve(client, &relay).await });
             }
             Err(error) => tracing::warn!(%error, "failed to accept a connection"),

@@ -336,7 +336,8 @@ fn report(failed: &FailedAttempt<'_>) {
 }
 
 fn resolver(flags: &Flags) -> Result<Option<(String, i64)>, String> {
-    let (prefix, ttl) = (flags.text("resolver-prefix"), flags.int("resolver-ttl"));
+    let prefix = flags.text("resolver-prefix");
+    let ttl = flags.int("resolver-ttl");
     match (prefix.is_empty(), ttl) {
         (false, ..1) => Err(format!("invalid resolver-ttl {ttl}")),
         (true, 1..) => Err("invalid resolver-prefix \"\"".to_owned()),
@@ -397,7 +398,8 @@ fn clients_tls(flags: &Flags) -> Result<(Option<tls::Settings>, AutoTls), String
     if flags.is_set("auto-tls") && years == 0 {
         return Err("selfSignedCertValidity is invalid,it should be greater than 0".to_owned());
     }
-    let (min, max) = (version("tls-min-version")?, version("tls-max-version")?);
+    let min = version("tls-min-version")?;
+    let max = version("tls-max-version")?;
     if let (Some(least), Some(most)) = (min, max)
         && least > most
     {

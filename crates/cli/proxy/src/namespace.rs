@@ -312,7 +312,8 @@ mod tests {
     #[test]
     fn ranges_stay_within_the_namespace() {
         let range = |prefix: &str, key: &'static [u8], end: &'static [u8]| {
-            let (mut key, mut end) = (Bytes::from_static(key), Bytes::from_static(end));
+            let mut key = Bytes::from_static(key);
+            let mut end = Bytes::from_static(end);
             Namespace::new(prefix).add_range_prefix(&mut key, &mut end);
             (key, end)
         };

@@ -21,7 +21,8 @@ impl Payloads {
 
     /// The logger for a call of a method.
     pub(crate) fn of_call(self: Arc<Payloads>, method: Method, remote: Option<SocketAddr>) -> CallLog {
-        let (service, method) = (method.service(), method.name());
+        let service = method.service();
+        let method = method.name();
         let known = self.0.get_service_by_name(service);
         let known = known.and_then(|service| service.methods().find(|known| known.name() == method));
         let messages = known.map(|method| (method.input(), method.output()));

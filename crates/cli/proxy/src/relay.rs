@@ -51,12 +51,14 @@ impl Relay {
     /// # Errors
     /// One side has disconnected.
     pub(crate) async fn join(&self, one: &mut TcpStream, other: &mut TcpStream) -> io::Result<()> {
-        let ((from_one, to_one), (from_other, to_other)) = (one.split(), other.split());
+        let (from_one, to_one) = one.split();
+        let (from_other, to_other) = other.split();
         tokio::try_join!(self.forward(from_one, to_other), self.forward(from_other, to_one)).map(drop)
     }
 
     async fn forward(&self, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) -> io::Result<()> {
-        let (mut buffer, mut length) = (Vec::with_capacity(BUFFER), 0);
+        let mut buffer = Vec::with_capacity(BUFFER);
+        let mut length = 0;
         loop {
             let piped = if length >= BUFFER { self.pipe(from.as_ref(), to.as_ref()).await? } else { None };
             length = match piped {
@@ -116,7 +118,9 @@ mod tests {
 
     /// Two sockets with the relay between them.
     async fn relayed(relay: &Arc<Relay>) -> (TcpStream, TcpStream, JoinHandle<io::Result<()>>) {
-        let ((client, mut one), (mut other, server), relay) = (pair().await, pair().await, Arc::clone(relay));
+        let (client, mut one) = pair().await;
+        let (mut other, server) = pair().await;
+        let relay = Arc::clone(relay);
         (client, server, tokio::spawn(async move { relay.join(&mut one, &mut other).await }))
     }
 
@@ -163,7 +167,8 @@ mod tests {
         relay.0.lock().truncate(1);
         let (client, server, joined) = relayed(&relay).await;
         // The server does not read, so in the end the pipe stays in use.
-        let (bytes, mut written) = (vec![0; PIPE_BYTES], 0);
+        let bytes = vec![0; PIPE_BYTES];
+        let mut written = 0;
         while !relay.0.lock().is_empty() {
             assert!(written < 1 << 30, "the pipe is not used");
             written += client.try_write(&bytes).unwrap_or(1_000);

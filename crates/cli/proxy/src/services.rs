@@ -72,7 +72,8 @@ impl RequestHandler for Services {
         client: &Client,
         request: GrpcRequest,
     ) -> impl Future<Output = Reply> + Send + 'static + use<> {
-        let (services, remote) = (self.clone(), client.remote);
+        let services = self.clone();
+        let remote = client.remote;
         async move { services.serve(remote, request).await.into() }
     }
 
@@ -130,7 +131,8 @@ impl Services {
         let services = self.clone();
         if method.kind() == MethodKind::Unary {
             let service = service_fn(move |request: Request<Bytes>| {
-                let (services, log) = (services.clone(), log.clone());
+                let services = services.clone();
+                let log = log.clone();
                 async move {
                     let (metadata, _, request) = request.into_parts();
                     if let Some(log) = &log {
@@ -146,7 +148,8 @@ impl Services {
             return grpc.unary(service, request).await;
         }
         let service = service_fn(move |request: Request<Streaming<Bytes>>| {
-            let (services, log) = (services.clone(), log.clone());
+            let services = services.clone();
+            let log = log.clone();
             async move {
                 let (metadata, _, requests) = request.into_parts();
                 let responses = services.stream(method, passed_on(metadata), requests, log.clone()).await?;

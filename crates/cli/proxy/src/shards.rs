@@ -37,7 +37,9 @@ pub(crate) async fn beside(
         for number in 1..most {
             threads.needs(number).await;
             let (report, has_entered) = oneshot::channel();
-            let (threads, connect, mut stopped) = (Arc::clone(&threads), connect.clone(), stopped.clone());
+            let threads = Arc::clone(&threads);
+            let connect = connect.clone();
+            let mut stopped = stopped.clone();
             started.push(start(async move || {
                 let enter = |client| {
                     CLIENT.with(|own| drop(own.set(client)));

@@ -44,7 +44,8 @@ impl Upstream {
         request: Bytes,
     ) -> Result<Bytes, Status> {
         if request.len() > self.max_send {
-            let (size, most) = (request.len(), self.max_send);
+            let size = request.len();
+            let most = self.max_send;
             return Err(Status::resource_exhausted(format!(
                 "trying to send message larger than max ({size} vs. {most})"
             )));

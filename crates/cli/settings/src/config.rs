@@ -174,8 +174,8 @@ impl Config {
         checks::ports(given)?;
 
         let replica_of = replica::sources(given)?;
-        let (is_auto_promote_given, is_auto_replace_given) =
-            (given.has("auto-promote"), given.has("auto-replace"));
+        let is_auto_promote_given = given.has("auto-promote");
+        let is_auto_replace_given = given.has("auto-replace");
         let may_detect = join.is_on() && !given.has("advertise-client-urls");
         let given = effective::effective_values(given, source, system, &join, &discovery, notes)?;
         checks::directories(&given)?;

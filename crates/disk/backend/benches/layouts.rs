@@ -65,13 +65,15 @@ fn main() {
 
 fn measure(way: Way, size: usize, count: usize) -> (u64, u64) {
     let directory = tempfile::tempdir().unwrap();
-    let (path, beside) = (directory.path().join("db"), directory.path().join("values"));
+    let path = directory.path().join("db");
+    let beside = directory.path().join("values");
     let file = File::options().read(true).write(true).create_new(true).open(&path).unwrap();
     let written = Arc::new(AtomicU64::new(0));
     let counting = Counting { file: FileBackend::new(file).unwrap(), written: Arc::clone(&written) };
     let database = Builder::new().set_cache_size(64 << 20).create_with_backend(counting).unwrap();
     let mut values = File::create_new(&beside).unwrap();
-    let (mut row, mut block) = (0, 0);
+    let mut row = 0;
+    let mut block = 0;
     while row < count {
         let mut transaction = database.begin_write().unwrap();
         transaction.set_durability(Durability::Immediate).unwrap();

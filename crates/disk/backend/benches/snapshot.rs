@@ -19,7 +19,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let size = numbers.next().unwrap_or(1_000) as usize;
     let dir = tempfile::tempdir()?;
     let open = |name: &str| Backend::open(Storage::File(dir.path().join(name)), Options::default());
-    let (store, other) = (open("store")?, open("other")?);
+    let store = open("store")?;
+    let other = open("other")?;
     let mut index = 0;
     while index < rows {
         index = write(&store, index, size, 1_000);
@@ -85,7 +86,8 @@ fn while_writing(
             Ok(())
         });
         let writer = scope.spawn(|| {
-            let (mut at, mut slowest) = (begin, Duration::ZERO);
+            let mut at = begin;
+            let mut slowest = Duration::ZERO;
             while !stop.load(Ordering::Relaxed) {
                 let started = Instant::now();
                 at = write(store, at, size, 10);

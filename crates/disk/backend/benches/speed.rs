@@ -83,7 +83,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let seen = count(row_key(0, 0)..row_key(i64::MAX, 0))?;
     println!("scan: {:.0} rows/s ({seen} rows)", rate(seen as u64, at.elapsed()));
     let ranges = view.split(16)?;
-    let (at, turn, total) = (Instant::now(), AtomicUsize::new(0), AtomicUsize::new(0));
+    let at = Instant::now();
+    let turn = AtomicUsize::new(0);
+    let total = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {

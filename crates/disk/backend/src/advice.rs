@@ -40,7 +40,8 @@ pub(crate) fn read_ahead(file: File) -> io::Result<()> {
     // With its own read-ahead, the kernel would cache many pages as one folio. Changing one page later would then count as writing all.
     advise(&file, true);
     let mut buffer = vec![0; READ_BYTES];
-    let (disk, length) = (Disk::of(&file), file.metadata()?.len());
+    let disk = Disk::of(&file);
+    let length = file.metadata()?.len();
     let parts = (0..length).step_by(PART_BYTES).map(|start| start..length.min(start + PART_BYTES as u64));
     let missing = parts.filter(|part| !platform::is_cached(&file, part.clone()));
     for offset in missing.flat_map(|part| part.step_by(READ_BYTES)) {

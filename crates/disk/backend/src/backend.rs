@@ -376,7 +376,8 @@ impl Backend {
         let commit = shared.health.guard(|| {
             flush::write(&writer.database, &generations, &work, writer.live, &mut writer.packing)
         })?;
-        let (rows, bytes) = (commit.rows, commit.bytes);
+        let rows = commit.rows;
+        let bytes = commit.bytes;
         failpoints::hit("beforeCommit");
         writer.live = shared.finish(commit)?;
         let cause = if work.removals.is_empty() { Cause::Flush } else { Cause::Compaction };

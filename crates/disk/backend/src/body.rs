@@ -31,7 +31,8 @@ type Thread = JoinHandle<Result<Live, Error>>;
 
 impl Committer {
     fn start(database: Arc<Database>, live: Live, options: Options) -> Committer {
-        let ((chunks, read), pace) = (mpsc::sync_channel::<Chunk>(0), Pace::current());
+        let (chunks, read) = mpsc::sync_channel::<Chunk>(0);
+        let pace = Pace::current();
         let thread = std::thread::spawn(move || {
             let _giving_way = pace.enter();
             let mut packing = Packing::new(&options);
@@ -229,7 +230,8 @@ impl Position {
 
     /// Checks that the body is at the position `at`. Otherwise entries would be skipped or applied twice. etcd before 3.5 stored no term.
     fn check(&self, at: &Consistent) -> Result<(), Error> {
-        let (index, term) = (self.index.unwrap_or(0), self.term.unwrap_or(at.term));
+        let index = self.index.unwrap_or(0);
+        let term = self.term.unwrap_or(at.term);
         if (index, term) == (at.index, at.term) {
             return Ok(());
         }

@@ -121,7 +121,8 @@ impl Generation {
     }
 
     pub(crate) fn overlaps(&self, range: &impl RangeBounds<RowKey>) -> bool {
-        let (lowest, highest) = (self.lowest.load(Ordering::Acquire), self.highest.load(Ordering::Acquire));
+        let lowest = self.lowest.load(Ordering::Acquire);
+        let highest = self.highest.load(Ordering::Acquire);
         let starts = match range.start_bound() {
             Bound::Included(key) | Bound::Excluded(key) => main_of(key),
             Bound::Unbounded => 0,
@@ -231,7 +232,8 @@ impl Queue {
 
     /// Adds the tombstones of one deletion, which need `disk` bytes, to the open batch. Returns their bytes in memory and on disk.
     pub(crate) fn insert_packed(&mut self, packed: Arc<dyn Tombstones>, disk: u64) -> (usize, u64) {
-        let (rows, memory) = (packed.count(), packed.memory() + ROW_OVERHEAD);
+        let rows = packed.count();
+        let memory = packed.memory() + ROW_OVERHEAD;
         let (key, row) = packed.row(rows - 1);
         self.young.insert(key, BatchRow { batch: self.open, row, packed: Some(packed) });
         self.count(rows, memory, disk)

@@ -454,7 +454,9 @@ impl<'a> Copy<'a> {
         let mut keys = keys.into_iter().peekable();
         while keys.peek().is_some() {
             let source = self.of.shared.durable();
-            let (mut present, mut gone, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let mut present = Vec::new();
+            let mut gone = Vec::new();
+            let mut bytes = 0;
             while present.len() + gone.len() < CHUNK && bytes < self.of.shared.options.flush_bytes {
                 let Some(key) = keys.next() else { break };
                 match health.guard(|| source.rows.get(&key).map_err(failed))? {
@@ -518,7 +520,8 @@ fn read_chunk(
     room: usize,
 ) -> Result<Chunk, Error> {
     let mut chunk = Vec::new();
-    let (mut reader, mut bytes) = (source.reader(), 0);
+    let mut reader = source.reader();
+    let mut bytes = 0;
     for entry in source.rows.range::<&RowKey>(range).map_err(failed)?.take(CHUNK) {
         let (key, value) = entry.map_err(failed)?;
         let row = reader.row(key.value(), value.value())?;

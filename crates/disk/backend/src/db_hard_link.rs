@@ -25,7 +25,8 @@ fn is_linked(store: &Path) -> bool {
 
 /// Atomically points the hard link of `store` to `file`.
 fn point(store: &Path, file: &Path) -> Result<(), Error> {
-    let (name, new) = (of(store), sibling(store, LINKING));
+    let name = of(store);
+    let new = sibling(store, LINKING);
     remove_stale(&new)?;
     let linked = file.canonicalize().and_then(|file| fs::hard_link(file, &new));
     let linked = linked.and_then(|()| fs::rename(&new, &name));

@@ -110,7 +110,8 @@ impl DirectReader {
         let needed = self.upcoming.map_or(MAX_AHEAD, |spans| spans as u64 * u64::from(span.length));
         let wanted = paged(self.streak.end + (4 * (span.begin - start)).min(needed).min(MAX_AHEAD));
         for (block, bytes) in span.pieces() {
-            let (page, from) = (block * BLOCK_PAGE as u64, paged(block * BLOCK as u64 + bytes.start as u64));
+            let page = block * BLOCK_PAGE as u64;
+            let from = paged(block * BLOCK as u64 + bytes.start as u64);
             if from < self.buffered.start || from + bytes.len() as u64 > self.buffered.end {
                 let (offset, count) =
                     blocks.locate(block, (wanted - page).div_ceil(BLOCK_PAGE as u64).min(MAX_BLOCKS))?;

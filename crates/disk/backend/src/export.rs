@@ -218,7 +218,8 @@ impl Export {
         let bucket = ROW_BUCKET.as_bytes();
         writer.bucket(bucket)?;
         let mut rows = Rows { reader: self.durable.reader(), records, stays_compressed, room: Vec::new() };
-        let (mut name, mut verifier) = (Vec::new(), self.durable.reader());
+        let mut name = Vec::new();
+        let mut verifier = self.durable.reader();
         for entry in self.read(|| self.durable.rows.iter().map_err(failed))? {
             let (key, stored) = self.read(|| entry.map_err(failed))?;
             let (mark, value) = self.read(|| rows.read(key.value(), stored.value()))?;

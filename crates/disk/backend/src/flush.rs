@@ -221,7 +221,8 @@ impl Commit {
         let mut table = self.transaction.open_table(ROWS).map_err(failed)?;
         for run in keys.chunk_by(is_close) {
             let mut wanted = run.iter().peekable();
-            let (mut gone, mut damage) = (0, None);
+            let mut gone = 0;
+            let mut damage = None;
             let keep = |key: &RowKey, value: &[u8]| {
                 while wanted.next_if(|wanted| *wanted < key).is_some() {}
                 if damage.is_some() || wanted.next_if_eq(&key).is_none() {

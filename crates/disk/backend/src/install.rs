@@ -231,7 +231,8 @@ impl Backend {
                 (open::open_custom(medium, cache)?, Switch::Call(install), Temporary(None))
             }
         };
-        let (database, medium) = (Arc::new(opened.database), opened.medium);
+        let database = Arc::new(opened.database);
+        let medium = opened.medium;
         let filling = Filling::begin(&database, self.shared.options)?;
         Ok(Receiving { backend: self.clone(), filling, database, medium, switch, temporary })
     }

@@ -195,7 +195,8 @@ struct Spent {
 
 impl Step {
     fn begin() -> Step {
-        let (cpu_before, preempted_before) = (cpu_time(), platform::preempted_time());
+        let cpu_before = cpu_time();
+        let preempted_before = platform::preempted_time();
         Step { bytes: 0, began: Instant::now(), cpu_before, preempted_before, spent: Spent::default() }
     }
 
@@ -405,7 +406,8 @@ mod tests {
 
     #[test]
     fn a_step_rests_as_long_as_it_has_worked_and_waiting_counts_as_rest() {
-        let (clients, now) = (Clients::default(), Instant::now());
+        let clients = Clients::default();
+        let now = Instant::now();
         clients.record_write();
         let rest = |times| rest(&clients, times, now);
         assert_eq!(rest([4, 4, 0, 0, 0]), 4);
@@ -424,7 +426,8 @@ mod tests {
 
     #[test]
     fn a_step_rests_only_for_what_clients_need() {
-        let (clients, now) = (Clients::default(), Instant::now());
+        let clients = Clients::default();
+        let now = Instant::now();
         let core_and_disk = |now| [[4, 4, 0, 0, 0], [8, 0, 0, 0, 8]].map(|times| rest(&clients, times, now));
         clients.record_read();
         assert_eq!(core_and_disk(now), [4, 0]);

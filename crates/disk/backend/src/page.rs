@@ -86,7 +86,8 @@ impl Link {
     fn decode(bytes: &[u8], number_at: usize, checksum_at: usize, layout: Layout) -> Option<Link> {
         let number = u64::from_le_bytes(array(bytes, number_at)?);
         let order = (number >> 59) as u8;
-        let (region, index) = (number >> 20 & (REGION - 1), number & ((REGION - 1) >> order));
+        let region = number >> 20 & (REGION - 1);
+        let index = number & ((REGION - 1) >> order);
         let offset = (1 + region * REGION + (index << order)) * PAGE as u64;
         Some(Link { offset, order, checksum: u32::from_le_bytes(array(bytes, checksum_at)?), layout })
     }
@@ -125,7 +126,8 @@ impl Header {
         let flags = bytes[MAGIC.len()];
         let is_two_phase = flags & 4 != 0;
         let slot = |number: u8| Slot::parse(&bytes[64 + 128 * usize::from(number)..][..128]);
-        let (primary, secondary) = (slot(flags & 1), slot(!flags & 1));
+        let primary = slot(flags & 1);
+        let secondary = slot(!flags & 1);
         let is_uncommitted = !is_two_phase && primary.is_some_and(|slot| slot.tables.is_none());
         // With two-phase commits, the secondary slot may hold an unfinished commit. Otherwise redb uses the newer slot.
         let slot = match is_two_phase {
@@ -241,7 +243,8 @@ impl<'a> Page<'a> {
         &self,
         key: &[u8],
     ) -> impl Iterator<Item = (Link, Option<&'a [u8]>)> + use<'a, '_> {
-        let (mut low, mut high) = (0, self.count);
+        let mut low = 0;
+        let mut high = self.count;
         while low < high {
             let middle = low.midpoint(high);
             let is_below = self.key(middle).is_some_and(|bound| self.layout.compare(bound, key).is_lt());
@@ -253,7 +256,8 @@ impl<'a> Page<'a> {
     fn children_at(&self, first: usize) -> impl Iterator<Item = (Link, Option<&'a [u8]>)> {
         let children = if self.is_leaf { 0 } else { self.count + 1 };
         (first..children).filter_map(move |number| {
-            let (number_at, checksum_at) = (8 + 16 * children + 8 * number, 8 + 16 * number);
+            let number_at = 8 + 16 * children + 8 * number;
+            let checksum_at = 8 + 16 * number;
             Some((Link::decode(self.bytes, number_at, checksum_at, self.layout)?, self.key(number)))
         })
     }

@@ -38,7 +38,8 @@ impl dyn Tombstones {
             Bound::Excluded(start) => key <= start,
             Bound::Unbounded => false,
         };
-        let (mut low, mut high) = (0, self.count());
+        let mut low = 0;
+        let mut high = self.count();
         while low < high {
             let middle = low.midpoint(high);
             (low, high) = if is_before(self.key(middle)) { (middle + 1, high) } else { (low, middle) };

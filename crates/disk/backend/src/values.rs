@@ -64,7 +64,8 @@ impl Span {
         let mut begin = self.begin;
         let end = begin.saturating_add(u64::from(self.length));
         std::iter::from_fn(move || {
-            let (block, from) = (begin / BLOCK as u64, (begin % BLOCK as u64) as usize);
+            let block = begin / BLOCK as u64;
+            let from = (begin % BLOCK as u64) as usize;
             let length = (end - begin).min((BLOCK - from) as u64) as usize;
             begin += length as u64;
             (length > 0).then_some((block, from..from + length))

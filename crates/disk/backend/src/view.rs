@@ -559,7 +559,8 @@ impl View {
     /// If the disk fails.
     pub fn split(&self, parts: usize) -> Result<Vec<Range<RowKey>>, Error> {
         let Some(ends) = self.health.guard_read(|| self.snapshot.ends())? else { return Ok(Vec::new()) };
-        let (first, last) = (u128_of(ends.start()), u128_of(ends.end()) + 1);
+        let first = u128_of(ends.start());
+        let last = u128_of(ends.end()) + 1;
         // After a restore, the last row is a billion revisions above all others, which would then be in one range.
         let previous = || {
             let row = self.snapshot.durable.rows.iter().map_err(failed)?.nth_back(1).transpose();

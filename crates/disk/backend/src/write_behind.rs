@@ -31,7 +31,8 @@ impl WriteBehind {
     ) -> io::Result<()> {
         self.await_writes()?;
         let pages = Arc::new(pages);
-        let (unwritten, last_sync) = (pages.clone(), self.syncing.take());
+        let unwritten = pages.clone();
+        let last_sync = self.syncing.take();
         let write = move || {
             let written = unwritten.iter().try_for_each(|(offset, page)| disk.write(offset, page));
             if written.is_ok() && !syncs {

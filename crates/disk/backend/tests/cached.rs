@@ -15,18 +15,22 @@ const ROWS: i64 = 3_000;
 fn a_miss_reads_nothing_and_a_later_read_finds_the_row() {
     let row = |main: i64| record(main as u8, [30, 700, 9_000][main as usize % 3], false);
     for compresses in [false, true] {
-        let (disk, mut random) = (MemoryDisk::default(), Random::new(1));
+        let disk = MemoryDisk::default();
+        let mut random = Random::new(1);
         let options =
             Options { cache_bytes: 64 << 10, compresses, sample_bytes: 64 << 10, ..Options::default() };
         let store = Backend::open(Storage::Custom(disk.boxed()), options).unwrap();
-        let (mut misses, mut hits) = (0, 0);
+        let mut misses = 0;
+        let mut hits = 0;
         for main in 1..=ROWS {
             store.insert_row(row_key(main, 0), Row { tombstone: false, record: row(main).into() });
             if main % 100 == 0 {
                 store.seal(Seal { index: main as u64, term: 1, ..Seal::default() });
                 store.flush_all().unwrap();
             }
-            let (view, wanted, is_scan) = (store.view().unwrap(), 1 + random.below(main), random.one_in(2));
+            let view = store.view().unwrap();
+            let wanted = 1 + random.below(main);
+            let is_scan = random.one_in(2);
             let read = || {
                 if !is_scan {
                     return view.get(&row_key(wanted, 0)).map(|found| found.unwrap().to_vec());

@@ -98,7 +98,8 @@ fn find(file: &[u8], kind: u64) -> Option<usize> {
 fn compression_changes_only_the_file_and_is_reversible() {
     let directory = tempfile::tempdir().unwrap();
     let [one, other] = ["one", "other"].map(|name| directory.path().join(name));
-    let (plain, compressed) = (open(&one, false), open(&other, true));
+    let plain = open(&one, false);
+    let compressed = open(&other, true);
     for store in [&plain, &compressed] {
         put(store, 1..1_200, 1);
         insert(store, 1_200..1_202, |main| letters(main, 150_000));
@@ -192,7 +193,8 @@ fn a_store_with_the_most_dictionaries_is_sent_whole_and_trains_again_once_one_is
     let add = |kind: i64| put(&open(&path, true), 70 * kind..70 * (kind + 1), kind as u64);
     (1..=34).for_each(add);
     assert_eq!(dictionaries(&path), Vec::from_iter(1..=32));
-    let (sender, store) = (open(&path, true), open(&directory.path().join("receiver"), true));
+    let sender = open(&path, true);
+    let store = open(&directory.path().join("receiver"), true);
     let incoming = store.receive_pairs(&mut &pairs(&sender)[..], sender.consistent(), Target::Beside);
     store.install(incoming.unwrap()).unwrap().publish();
     assert!(visible(&store) == visible(&sender));
@@ -213,7 +215,8 @@ fn moved_values_change_their_dictionary() {
         put(&open(true), 1..200, 1);
         let store = open(compresses);
         remove(&store, (1..200).filter(|main| main % 4 > 0));
-        let (truth, before) = (visible(&store), store.file().saved_bytes());
+        let truth = visible(&store);
+        let before = store.file().saved_bytes();
         repack(&store, &mut Repacking::default()).unwrap();
         assert!(visible(&store) == truth);
         assert_ne!(store.file().saved_bytes(), before);

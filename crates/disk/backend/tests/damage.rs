@@ -75,7 +75,8 @@ fn assert_names(result: Result<impl std::fmt::Debug, Error>, path: &Path) {
 
 /// Returns the number of steps.
 pub(crate) fn scrub(store: &Backend, bytes: usize) -> Result<usize, Error> {
-    let (mut cursor, mut steps) = (ScrubCursor::default(), 1);
+    let mut cursor = ScrubCursor::default();
+    let mut steps = 1;
     while let Some(next) = store.file().scrub(&cursor, bytes)? {
         assert_ne!(next, cursor);
         (cursor, steps) = (next, steps + 1);

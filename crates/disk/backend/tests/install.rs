@@ -49,7 +49,8 @@ fn an_installed_state_equals_the_exported_one() {
     for seed in 0..12 {
         let rng = &mut Random::new(seed);
         let dir = tempfile::tempdir().unwrap();
-        let (here, there) = (open(&dir.path().join("here")), open(&dir.path().join("there")));
+        let here = open(&dir.path().join("here"));
+        let there = open(&dir.path().join("there"));
         let mut model = with_history(&here, rng, 200);
         model.seal(&here, rng);
         // The other store has an open batch.
@@ -236,7 +237,8 @@ fn a_body_with_unknown_contents_is_refused() {
         writer.finish().unwrap().into_inner()
     };
     receiver.refused(build(&[(b"later", b"a", b"b")]), &receiver.at);
-    let (short, long) = (&row_key(2, 0)[..16], [&row_key(2, 0)[..], b"tt"].concat());
+    let short = &row_key(2, 0)[..16];
+    let long = [&row_key(2, 0)[..], b"tt"].concat();
     let odd = [&row_key(2, 0)[..], b"x"].concat();
     for key in [short, &long, &odd] {
         receiver.refused(build(&[(b"key", key, b"record")]), &receiver.at);
@@ -290,7 +292,9 @@ fn several_states_can_be_received_before_one_is_installed() {
         let names = receiver.dir.path().read_dir().unwrap().map(|entry| entry.unwrap().file_name());
         names.filter(|name| name.to_string_lossy().contains("installing")).count()
     };
-    let (first, second, third) = (receive(), receive(), receive());
+    let first = receive();
+    let second = receive();
+    let third = receive();
     assert_eq!(files(), 3);
     drop(first);
     store.install(second).unwrap().publish();
@@ -344,7 +348,8 @@ fn a_failed_write_ends_only_the_export() {
 #[test]
 fn a_store_without_a_file_installs_into_a_given_medium() {
     let receiver = Receiver::new();
-    let (old, new) = (MemoryDisk::default(), MemoryDisk::default());
+    let old = MemoryDisk::default();
+    let new = MemoryDisk::default();
     let store = Backend::open(Storage::Custom(old.boxed()), Options::default()).unwrap();
     let receive = |target| store.receive(Cursor::new(&receiver.body), receiver.at.clone(), target);
     assert!(matches!(receive(Target::Beside).err(), Some(Error::Storage(_))));
@@ -384,7 +389,8 @@ fn after_a_crash_a_new_file_needs_no_repair() {
     };
     store.file().defragment().unwrap();
     check(MemoryDisk::with(std::fs::read(&path).unwrap()));
-    let (old, new) = (MemoryDisk::default(), MemoryDisk::default());
+    let old = MemoryDisk::default();
+    let new = MemoryDisk::default();
     let other = Backend::open(Storage::Custom(old.boxed()), Options::default()).unwrap();
     let export = store.export().unwrap();
     let target = Target::Custom { medium: new.boxed(), install: Box::new(|| Ok(())) };

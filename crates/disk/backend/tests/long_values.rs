@@ -67,7 +67,8 @@ fn old_and_new_views_find_their_values_while_pages_are_reused() {
     let store = open(&disk);
     write(&store, 1..=200);
     for first in (1..1_200).step_by(200) {
-        let (old, mains) = (store.view().unwrap(), (first..first + 200).collect::<Vec<_>>());
+        let old = store.view().unwrap();
+        let mains = (first..first + 200).collect::<Vec<_>>();
         store.delete_rows(keys(&mains));
         store.flush_all().unwrap();
         write(&store, first + 200..=first + 399);

@@ -165,7 +165,8 @@ fn values_of_any_size_are_packed() {
             fill(&store, first..(first + count / 8).min(count + 1), size);
         }
         let packed = |when: &str| {
-            let (file, live) = (allocated(&path), store.size_in_use());
+            let file = allocated(&path);
+            let live = store.size_in_use();
             assert!(file * 4 <= live * 5, "{when}: {file} bytes hold {live}, in values of {size}");
         };
         packed("full");

@@ -137,7 +137,8 @@ fn a_kept_state_is_installed_after_a_crash_or_a_stop() {
 fn the_same_state_from_two_leaders_has_two_files() {
     let directory = tempfile::tempdir().unwrap();
     let start = || open(Storage::File(directory.path().join("db")), false);
-    let (sender, store) = (with_one_row(7, vec![1]), start());
+    let sender = with_one_row(7, vec![1]);
+    let store = start();
     let first = keep(&sender, &store);
     drop(keep(&sender, &store));
     store.install(first).unwrap().publish();

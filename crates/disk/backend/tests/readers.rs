@@ -59,7 +59,8 @@ fn flush(store: &Backend, clock: &Clock) {
 }
 
 fn read(store: &Backend, clock: &Clock, seed: u64) {
-    let (mut counted, mut random) = (0, testkit::Random::new(seed));
+    let mut counted = 0;
+    let mut random = testkit::Random::new(seed);
     while !clock.over.load(Ordering::Acquire) {
         let published = clock.published.load(Ordering::Acquire);
         let view = store.view().unwrap();

@@ -62,11 +62,13 @@ impl fmt::Display for Error {
             Error::Damaged { page, what } => write!(f, "damaged database: page {page}: {what}"),
             Error::NoBucket(name) => write!(f, "no bucket \"{}\"", name.escape_ascii()),
             Error::NestedBucket { bucket, key } => {
-                let (bucket, key) = (bucket.escape_ascii(), key.escape_ascii());
+                let bucket = bucket.escape_ascii();
+                let key = key.escape_ascii();
                 write!(f, "bucket \"{bucket}\" contains a bucket \"{key}\": nested buckets are not supported")
             }
             Error::OutOfOrder { before, given } => {
-                let (before, given) = (before.escape_ascii(), given.escape_ascii());
+                let before = before.escape_ascii();
+                let given = given.escape_ascii();
                 write!(f, "not in ascending order: \"{given}\" after \"{before}\"")
             }
             Error::Empty => write!(f, "an empty bucket name or key"),

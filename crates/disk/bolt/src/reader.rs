@@ -115,7 +115,8 @@ impl<F: Read + Seek> Pairs<'_, F> {
             return Ok(None);
         };
         if flags & IS_BUCKET != 0 {
-            let (bucket, key) = (self.bucket.to_vec(), self.walk.key().to_vec());
+            let bucket = self.bucket.to_vec();
+            let key = self.walk.key().to_vec();
             return Err(Error::NestedBucket { bucket, key });
         }
         self.source.read_to(value_at, value_length, &mut self.value)?;
@@ -205,7 +206,8 @@ fn list_buckets<F: Read + Seek>(source: &mut Source<F>, meta: &Meta) -> Result<V
         source.read_at(value_at, &mut header)?;
         let start = match u64_at(&header, 0) {
             0 => {
-                let (at, length) = (value_at + BUCKET as u64, value_length - BUCKET);
+                let at = value_at + BUCKET as u64;
+                let length = value_length - BUCKET;
                 Start::Inline { page, at, length }
             }
             _ if value_length != BUCKET => {

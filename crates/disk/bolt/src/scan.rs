@@ -84,7 +84,8 @@ impl Scan {
         if start.len() < PAGE {
             return Ok(PAGE);
         }
-        let (header, page) = (Header::decode(start), self.others.length / PAGE as u64);
+        let header = Header::decode(start);
+        let page = self.others.length / PAGE as u64;
         let size = (1 + header.overflow as usize) * PAGE;
         let first_pair = u32_at(start, HEADER + 8) as usize + u32_at(start, HEADER + 12) as usize;
         // Without this check, a damaged header could make the scan buffer the rest of the file.

@@ -132,7 +132,8 @@ impl Walk {
                 self.branches.pop();
                 continue;
             }
-            let (page, child) = (branch.page, branch.take(&mut self.spare)?);
+            let page = branch.page;
+            let child = branch.take(&mut self.spare)?;
             // All previous keys must be less than the key of this element.
             if self.spare < self.floor || (!self.key.is_empty() && self.spare <= self.key) {
                 return Err(Error::Damaged { page, what: "branch keys out of order" });
@@ -209,7 +210,8 @@ impl Walk {
     /// Marks `count` pages from `first` on as visited. Returns false if one of them was marked already.
     fn mark(&mut self, first: u64, count: u64) -> bool {
         for page in first..first + count {
-            let (word, bit) = ((page / 64) as usize, 1 << (page % 64));
+            let word = (page / 64) as usize;
+            let bit = 1 << (page % 64);
             if word >= self.seen.len() {
                 self.seen.resize(word + 1, 0);
             }

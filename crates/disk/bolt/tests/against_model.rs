@@ -37,7 +37,8 @@ fn model(random: &mut Random) -> Model {
         let length = 1 + random.below(20);
         let bucket = model.entry(bytes(random, length)).or_default();
         for _ in 0..random.below(most) {
-            let (key, value) = (any_length(random, largest_key).max(1), any_length(random, largest_value));
+            let key = any_length(random, largest_key).max(1);
+            let value = any_length(random, largest_value);
             bucket.insert(bytes(random, key), bytes(random, value));
         }
     }
@@ -130,7 +131,8 @@ fn many_small_pairs_are_read_back() {
 }
 
 fn scan(mut file: &[u8], random: &mut Random) -> Result<Model, bolt::Error> {
-    let (mut scan, mut found) = (Scan::default(), Model::new());
+    let mut scan = Scan::default();
+    let mut found = Model::new();
     let mut visit = |bucket: &[u8], key: &[u8], value: &[u8]| {
         let pairs = found.entry(bucket.to_vec()).or_default();
         assert!(pairs.last_key_value().is_none_or(|(last, _)| **last < *key));

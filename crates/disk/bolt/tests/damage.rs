@@ -37,7 +37,9 @@ fn small_file() -> Vec<u8> {
 fn each_byte(file: &[u8], damage: impl Fn(u8) -> u8) -> (usize, usize, usize) {
     let whole = read(file).unwrap();
     let bound: usize = whole.iter().map(|(_, key, value)| key.len() + value.len()).sum();
-    let (mut same, mut other, mut refused) = (0, 0, 0);
+    let mut same = 0;
+    let mut other = 0;
+    let mut refused = 0;
     let mut damaged = file.to_vec();
     for at in 0..file.len() {
         damaged[at] = damage(file[at]);
@@ -110,7 +112,8 @@ fn damaged_pages_are_reported_or_yield_sorted_pairs() {
     let file = small_file();
     let whole = read(&file).unwrap();
     let mut random = Random::new(1);
-    let (mut changed, mut refused) = (0, 0);
+    let mut changed = 0;
+    let mut refused = 0;
     for round in 0..30_000 {
         let mut damaged = file.clone();
         for _ in 0..1 + random.below(4) {

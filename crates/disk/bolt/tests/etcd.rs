@@ -12,7 +12,8 @@ use testkit::{Etcd, etcd_binaries, output};
 /// The bytes of field `wanted` in a protobuf message.
 fn field(mut message: &[u8], wanted: u64) -> Vec<u8> {
     let number = |message: &mut &[u8]| {
-        let (mut value, mut shift) = (0u64, 0);
+        let mut value = 0u64;
+        let mut shift = 0;
         loop {
             let byte = message[0];
             *message = &message[1..];
@@ -41,7 +42,8 @@ fn field(mut message: &[u8], wanted: u64) -> Vec<u8> {
 fn live<F: std::io::Read + std::io::Seek>(reader: &mut Reader<F>) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut newest = std::collections::BTreeMap::new();
     let note = |revision: &[u8], record: &[u8]| {
-        let (key, value) = (field(record, 1), field(record, 5));
+        let key = field(record, 1);
+        let value = field(record, 5);
         // The key of a tombstone has one more byte.
         newest.insert(key, (revision.len() == 17).then_some(value));
         Ok::<_, Error>(())
@@ -55,7 +57,8 @@ fn live<F: std::io::Read + std::io::Seek>(reader: &mut Reader<F>) -> Vec<(Vec<u8
 fn a_file_of_etcd_is_read() {
     let binaries = etcd_binaries();
     let directory = tempfile::tempdir().unwrap();
-    let (data, saved) = (directory.path().join("data"), directory.path().join("saved.db"));
+    let data = directory.path().join("data");
+    let saved = directory.path().join("saved.db");
     let etcd = Etcd::start(&binaries, &data).unwrap();
     let large = "v".repeat(100_000);
     for n in 0..120 {

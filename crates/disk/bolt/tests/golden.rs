@@ -119,7 +119,8 @@ fn run(commands: &str) -> String {
         let done: Result<(), Error> = match word() {
             "bucket" => writer.bucket(&bytes(word())),
             "put" => {
-                let (bucket, pair) = (word(), word());
+                let bucket = word();
+                let pair = word();
                 let (key, value) = pair.split_once('=').unwrap();
                 writer.put(bucket.as_bytes(), &bytes(key), &bytes(value))
             }

@@ -284,7 +284,8 @@ impl DataDir {
 
     /// The directory of the WAL, if it is not within `member`. It may be on another file system.
     pub fn separate_wal(&self) -> Result<Option<PathBuf>, Error> {
-        let (wal, member) = (self.resolve(&self.wal)?, self.resolve(&self.member)?);
+        let wal = self.resolve(&self.wal)?;
+        let member = self.resolve(&self.member)?;
         Ok(Some(wal).filter(|wal| !wal.starts_with(member)))
     }
 

@@ -191,7 +191,8 @@ impl DataDir {
         self.create_dir(&steps.building)?;
         let _lock = self.lock_dir(&steps.building)?;
         let mut staged = Staged { new: self.with_member(steps.building.clone()), steps, _lock };
-        let (why, new) = (&staged.steps.why, &mut staged.new);
+        let why = &staged.steps.why;
+        let new = &mut staged.new;
         if let Some(Kind::Link(target)) = self.kind(&self.member.join("wal"))? {
             self.fs.link(&target, &new.wal).map_err(Error::io("create", &new.wal))?;
         }
@@ -209,7 +210,8 @@ impl DataDir {
                 self.create_dir(&new.wal)?;
             }
             _ => {
-                let (wal, member) = (self.resolve(&self.wal)?, self.resolve(&self.member)?);
+                let wal = self.resolve(&self.wal)?;
+                let member = self.resolve(&self.member)?;
                 new.wal = new.member.join(wal.strip_prefix(member).unwrap_or(Path::new("wal")));
             }
         }
@@ -323,7 +325,8 @@ impl DataDir {
 
     /// Returns the first of `wanted`, `wanted.2`, `wanted.3` and so on that does not exist.
     pub(crate) fn free_name(&self, wanted: &Path) -> Result<PathBuf, Error> {
-        let (mut free, mut number) = (wanted.to_owned(), 1);
+        let mut free = wanted.to_owned();
+        let mut number = 1;
         while self.exists(&free)? {
             number += 1;
             free = with_suffix(wanted, &format!(".{number}"));
@@ -355,7 +358,8 @@ impl Steps {
 
     fn is_committed(&self) -> Result<bool, Error> {
         let dir = &self.dir;
-        let (cairn, etcd) = (dir.size(&dir.database())?, dir.size(&dir.etcd_database())?);
+        let cairn = dir.size(&dir.database())?;
+        let etcd = dir.size(&dir.etcd_database())?;
         let is_exchanged = match self.why {
             Replacement::ToCairn => cairn.is_some(),
             Replacement::ToEtcd => cairn.is_none() && etcd > Some(0),
@@ -383,7 +387,8 @@ impl Steps {
 
     /// Commits, and gives the new directory the name `member`.
     fn swap(&self) -> Result<(), Error> {
-        let (dir, member) = (&self.dir, &self.dir.member);
+        let dir = &self.dir;
+        let member = &self.dir.member;
         if self.why.is_conversion() {
             match dir.fs.exchange(&self.building, member) {
                 Ok(()) => return dir.sync(&dir.root),
@@ -412,7 +417,8 @@ impl Steps {
 
     /// Changes a separate WAL, and gives the old files their final names.
     fn finish(&self) -> Result<Kept, Error> {
-        let (dir, mut kept) = (&self.dir, self.dir.kept(&self.why));
+        let dir = &self.dir;
+        let mut kept = self.dir.kept(&self.why);
         if let Some(staging) = self.wal_staging()? {
             let [new, old, ready] = ["wal", "old", "ready"].map(|name| staging.join(name));
             dir.sync(&staging)?;

@@ -123,7 +123,8 @@ impl Restoring {
 impl DataDir {
     /// Begins to build a restored member. The caller has checked that this directory has no member.
     pub fn stage_restore(&self) -> Result<Restoring, Error> {
-        let (root, wal) = (self.resolve(&self.root)?, self.resolve(&self.wal)?);
+        let root = self.resolve(&self.root)?;
+        let wal = self.resolve(&self.wal)?;
         let inside = wal.strip_prefix(&root).ok().and_then(|path| Some((path, path.iter().next()?)));
         let mut workspaces = vec![Workspace::new(self, &self.root, BUILDING)?];
         let built = workspaces[0].path.clone();
@@ -181,7 +182,8 @@ impl DataDir {
     /// True if the restore in `built` has committed: this data directory has the WAL with that restore's log ID, and no database yet. The WAL may belong to another member, so it is only read.
     fn is_committed_in(&self, built: &Path) -> Result<bool, Error> {
         let Some(id) = self.with_member(built.join("member")).log_id()? else { return Ok(false) };
-        let (segment, mut start) = (self.wal.join(FIRST_SEGMENT), [0; 512]);
+        let segment = self.wal.join(FIRST_SEGMENT);
+        let mut start = [0; 512];
         let read = found(self.fs.open(&segment).and_then(|file| file.read_at(&mut start, 0)));
         Ok(read.map_err(Error::io("read", &segment))?.is_some()
             && start.windows(8).any(|bytes| bytes == id.to_le_bytes())

@@ -226,7 +226,8 @@ fn a_commit_syncs_the_new_directories_before_it_and_both_sides_of_a_move_after_i
     staged.commit().unwrap();
     let calls = mock.calls.lock().unwrap();
     let position = |wanted| calls.iter().position(|(call, _)| *call == wanted).unwrap();
-    let (before, after) = (&calls[..position("exchange")], &calls[position("rename")..]);
+    let before = &calls[..position("exchange")];
+    let after = &calls[position("rename")..];
     assert!(new.into_iter().all(|dir| before.contains(&("sync", dir))), "{calls:?}");
     assert!([dir.member(), dir.root()].iter().all(|dir| after.contains(&("sync", dir.into()))), "{calls:?}");
 }

@@ -249,7 +249,8 @@ impl DiskFile for File {
     }
 
     fn is_at(&self, path: &Path) -> io::Result<bool> {
-        let (open, named) = (self.metadata()?, path.metadata()?);
+        let open = self.metadata()?;
+        let named = path.metadata()?;
         Ok((open.dev(), open.ino()) == (named.dev(), named.ino()))
     }
 }

@@ -53,7 +53,8 @@ fn written(script: &mut Script<'_>, (damage, place): (u8, u8)) -> BTreeMap<PathB
     let mut encoder = Encoder::default();
     let mut files = BTreeMap::new();
     let mut name = SegmentName { seq: 0, first: 0 };
-    let (mut term, mut index) = (1, 0_u64);
+    let mut term = 1;
+    let mut index = 0_u64;
     head(&mut encoder);
     while !script.0.is_empty() {
         match script.byte() % 16 {
@@ -136,7 +137,8 @@ fn check(files: &BTreeMap<PathBuf, Vec<u8>>, from: u64) {
     let disk = MemoryDisk::from_image(files);
     let Ok((wal, recovered)) = open(&disk, from) else { return };
     let Recovered { begins_after, hard_state, .. } = recovered;
-    let (mut last, mut term) = (begins_after, Term(0));
+    let mut last = begins_after;
+    let mut term = Term(0);
     for entry in &recovered.entries {
         assert_eq!(entry.index, last.next(), "contiguous");
         assert!(entry.term >= term, "terms do not fall");
@@ -162,7 +164,8 @@ fn check(files: &BTreeMap<PathBuf, Vec<u8>>, from: u64) {
     assert_eq!(again, Recovered { repaired: None, ..recovered.clone() });
 
     // It accepts appends.
-    let (index, term) = (last.0 + 1, hard_state.term.0 + 1);
+    let index = last.0 + 1;
+    let term = hard_state.term.0 + 1;
     if index.max(term) >= NUMBER_LIMIT {
         return;
     }

@@ -141,7 +141,8 @@ fn recover_last(
     let mut reader = Reader::new(&*file, &path, crc)?;
     let End { bad, last_mark, reserved } = read_segment(&mut reader, name.seq, &mut replay, &damaged)?;
 
-    let (offset, size) = (reader.at, reader.size);
+    let offset = reader.at;
+    let size = reader.size;
     // A crash does not shorten a file. If the zeros behind the last record are still there, only zeros were lost.
     if size < reserved && (bad.is_some() || size - offset < FRAME as u64) {
         let reason = format!(

@@ -151,7 +151,8 @@ impl Replay {
 
     fn state(&mut self, state: HardState) -> Result<(), String> {
         if state.term < self.state.term || state.commit < self.state.commit {
-            let (old, new) = (self.state, state);
+            let old = self.state;
+            let new = state;
             return Err(format!(
                 "the Raft hard state (term {}, commit {}) is older than the previous one (term {}, commit \
                  {})",

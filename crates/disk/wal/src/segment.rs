@@ -149,7 +149,8 @@ impl<'a> Reader<'a> {
             _ => crc32c::crc32c_append(self.crc.unwrap_or(0), &self.window[data.clone()]),
         };
         if chain != header.crc {
-            let (stored, computed) = (header.crc, chain);
+            let stored = header.crc;
+            let computed = chain;
             return Ok(Step::Bad(format!(
                 "the record's checksum is {computed:08x}, but {stored:08x} was stored"
             )));

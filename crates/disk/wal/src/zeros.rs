@@ -90,7 +90,8 @@ mod tests {
 
     #[test]
     fn zeros_stay_ahead_of_small_batches_and_within_the_file() {
-        let (file, mut ahead) = (file(), ZerosAhead::default());
+        let file = file();
+        let mut ahead = ZerosAhead::default();
         ahead.write(&*file, 700).unwrap();
         assert_eq!(zeros(&*file), (1024, 1024 + STEP), "the sector that the log ends in is left alone");
         ahead.write(&*file, 1024 + STEP - SMALL_BATCH).unwrap();
@@ -103,7 +104,8 @@ mod tests {
 
     #[test]
     fn large_batches_are_written_once() {
-        let (file, mut ahead) = (file(), ZerosAhead::default());
+        let file = file();
+        let mut ahead = ZerosAhead::default();
         // Pods, with ten small batches between two of them.
         for batch in (0..100).flat_map(|_| [10_000].into_iter().chain([500; 10])) {
             ahead.record_batch(batch);

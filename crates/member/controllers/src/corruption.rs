@@ -112,7 +112,8 @@ struct Monitor<'a, H> {
 
 impl<H: RepairHost> Monitor<'_, H> {
     async fn check_current_data(&self) {
-        let (host, interval) = (self.host, self.host.settings().corrupt_check);
+        let host = self.host;
+        let interval = self.host.settings().corrupt_check;
         if interval.is_zero() {
             return;
         }
@@ -301,7 +302,8 @@ async fn compare_new_compactions(host: &impl CorruptionHost, checked: &mut i64) 
     let members: Vec<u64> = host.cluster().members.keys().copied().collect();
     let mut hashes = host.store().compacted_hashes();
     hashes.retain(|hash| hash.revision > *checked && members.len() > 1);
-    let (mut number, mut findings) = (0, Findings::default());
+    let mut number = 0;
+    let mut findings = Findings::default();
     for hash in hashes.iter().rev() {
         number += 1;
         findings = compare_compaction(host, hash).await;

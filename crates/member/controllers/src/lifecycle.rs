@@ -116,8 +116,10 @@ async fn publish(host: &(impl MembershipHost + CompactionHost)) {
     if let Some(flags) = crate::backups::own_flags(host) {
         commit_until_applied(host, Work::Start, flags).await;
     }
-    let (cluster, settings) = (host.cluster(), host.settings());
-    let (own, name) = (cluster.members.get(&host.id()), &settings.name);
+    let cluster = host.cluster();
+    let settings = host.settings();
+    let own = cluster.members.get(&host.id());
+    let name = &settings.name;
     let listed = own.and_then(|own| listed_client_url(settings, own));
     let client_urls = listed.map_or_else(|| settings.client_urls.clone(), |url| vec![url]);
     if own.is_none_or(|own| own.name != *name || own.client_urls != client_urls) {
@@ -156,7 +158,8 @@ fn listed_client_url(settings: &crate::ControllerSettings, own: &apply::Member) 
     let address =
         |url: &str| url.split_once("://")?.1.parse::<std::net::SocketAddrV4>().ok().map(|at| *at.ip());
     let entry = own.peer_urls.iter().find(|url| settings.join.contains(url))?;
-    let (listed, url) = (address(entry).filter(|ip| !ip.is_loopback())?, settings.client_urls.first()?);
+    let listed = address(entry).filter(|ip| !ip.is_loopback())?;
+    let url = settings.client_urls.first()?;
     Some(url.replace(&address(url)?.to_string(), &listed.to_string()))
 }
 

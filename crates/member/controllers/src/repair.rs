@@ -314,7 +314,8 @@ async fn request_until_removed(host: &impl RepairHost, damage: &str) {
             may_hand_over = host.now() + backoff.next_delay();
         }
         record_members(host).await;
-        let (text, now) = (damage.to_owned(), host.unix_time());
+        let text = damage.to_owned();
+        let now = host.unix_time();
         let is_forced = host.settings().has_force_flag();
         let has_secret = host.settings().secret.is_set();
         let recorded = change_files(host, move |files, _| match is_forced {

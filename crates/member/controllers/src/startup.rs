@@ -142,7 +142,8 @@ pub fn recover<D: DataDirectory>(
         );
     }
     let metadata = Metadata::decode(log.metadata.as_slice()).map_err(StartupError::Metadata)?;
-    let (id, cluster_id) = (metadata.node_id(), metadata.cluster_id());
+    let id = metadata.node_id();
+    let cluster_id = metadata.cluster_id();
     let position = backend.log_position().map_err(|error| StartupError::Machine(error.into()))?;
     match LogMatch::of(position, log.last_request.as_ref()) {
         LogMatch::Same => {}

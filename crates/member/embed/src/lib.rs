@@ -51,7 +51,8 @@ impl Config {
         let bind = || transport::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false);
         let urls =
             |socket: &TcpListener| socket.local_addr().map(|address| vec![format!("http://{address}")]);
-        let (client, peer) = (bind()?, bind()?);
+        let client = bind()?;
+        let peer = bind()?;
         let defaults = MemberConfig::new(data_dir.into());
         let member = MemberConfig {
             duties: ControllerSettings {
@@ -141,7 +142,8 @@ pub fn start_with<T>(
     server.send_clients_away_with(move || closed.close());
     let prepared = before_serving();
     let served = server.serve(move |shard| -> Serving {
-        let (ports, on_thread_start) = (ports.clone(), on_thread_start.clone());
+        let ports = ports.clone();
+        let on_thread_start = on_thread_start.clone();
         Box::pin(async move {
             if let Some(callback) = on_thread_start {
                 callback();

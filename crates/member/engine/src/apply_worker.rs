@@ -91,7 +91,8 @@ impl ApplyWorker {
         engine.backend.wait_for_room().map_err(Failure::Backend)?;
         host.pause(Pause::Apply);
         let now = host.now();
-        let (mut clock, mut count) = (now, 0);
+        let mut clock = now;
+        let mut count = 0;
         while count < entries.len() && self.event_bytes < RUN_BYTES {
             self.apply_entry(host, &entries[count], now, &mut clock)?;
             count += 1;

@@ -77,7 +77,8 @@ pub(crate) fn drive_briefly<H: Host>(host: &H) -> bool {
 pub fn status<H: Host>(host: &H) -> Status {
     query_raft(host, Raft::status).unwrap_or_else(|| {
         let engine = host.engine();
-        let (applied, commit) = (Index(engine.status.applied()), Index(engine.status.committed()));
+        let applied = Index(engine.status.applied());
+        let commit = Index(engine.status.committed());
         let term = Term(engine.status.term());
         Status {
             id: NodeId(engine.id),

@@ -54,7 +54,8 @@ impl Flusher {
         let began = host.now();
         let flushed = backend.flush()?;
         self.flushed_at = host.now();
-        let (index, last) = (flushed.index, self.last_record);
+        let index = flushed.index;
+        let last = self.last_record;
         assert!(
             index >= last,
             "the database was flushed at entry {index}, before the WAL's last snapshot record at entry {last}"
@@ -75,7 +76,8 @@ impl Flusher {
 fn write_snapshot_record<H: Host>(host: &H, policy: &FlushPolicy, flushed: &Flushed) {
     let engine = host.engine();
     let conf_state = flushed.conf_state.as_deref().and_then(apply::snapshot::conf_state_of);
-    let (index, term) = (Index(flushed.index), Term(flushed.term));
+    let index = Index(flushed.index);
+    let term = Term(flushed.term);
     let meta = SnapshotMeta { conf_state: conf_state.unwrap_or_default(), index, term };
     let mut release_to = Index(flushed.index.saturating_sub(policy.catch_up_entries));
     let mut needed_after =

@@ -309,7 +309,9 @@ mod tests {
         let append = |bytes: usize| {
             let kind = raft::EntryKind::Normal;
             let entry = Entry { term: Term(1), index: Index(1), kind, data: vec![0; bytes].into() };
-            let (prev_index, prev_term, commit) = (Index(0), Term(0), Index(0));
+            let prev_index = Index(0);
+            let prev_term = Term(0);
+            let commit = Index(0);
             let body = Body::Append { prev_index, prev_term, entries: vec![entry], commit };
             Message { to: NodeId(1), from: NodeId(2), term: Term(1), body }
         };

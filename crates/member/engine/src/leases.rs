@@ -39,7 +39,8 @@ pub fn tick<H: Host>(host: &H, stalled: bool) {
     if !engine.status.is_leader() {
         return;
     }
-    let (now, stall) = (host.now(), engine.consequences(engine.status.waits()));
+    let now = host.now();
+    let stall = engine.consequences(engine.status.waits());
     // Planted: waits-count.
     if stall.pauses_leases && !planted::is("waits-count") {
         return;
@@ -51,7 +52,8 @@ pub fn tick<H: Host>(host: &H, stalled: bool) {
     let mut lessor = engine.shared.lessor.lock();
     // The proposals are bound to this term. A later leader may know of renewals that this one does not, so this leader's revocations must not take effect in a later term.
     let term = engine.primary_term();
-    let (committed, applied) = (engine.status.committed(), engine.status.applied());
+    let committed = engine.status.committed();
+    let applied = engine.status.applied();
     lessor.record_backlog(now, committed, applied);
     // A cluster that is fenced for the promotion of a replica refuses all writes, including revocations.
     let limit = if is_fenced { 0 } else { revokes(committed.saturating_sub(applied), lessor.revoking()) };

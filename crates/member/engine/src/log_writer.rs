@@ -85,10 +85,12 @@ impl LogWriter {
         }
         let Batch { last, release_to, encoding_record, must_sync, installs } = batch;
         if must_sync {
-            let (written, bytes) = (host.now(), self.wal.buffered_bytes());
+            let written = host.now();
+            let bytes = self.wal.buffered_bytes();
             host.pause(Pause::Sync);
             self.wal.sync()?;
-            let (writing, syncing) = (written - started, host.now() - written);
+            let writing = written - started;
+            let syncing = host.now() - written;
             host.log_synced(&Synced { last, bytes, writing, syncing, encoding_record });
         }
         if installs {

@@ -187,7 +187,8 @@ impl Mailbox {
                     mail.skipped_to = Some(batch.last);
                 }
             } else {
-                let (before, first) = (mail.events.last().map_or(0, |before| before.last), batch.first);
+                let before = mail.events.last().map_or(0, |before| before.last);
+                let first = batch.first;
                 assert!(before < first, "events of revision {first} follow those of {before}");
                 mail.events.push(Arc::clone(batch));
             }
@@ -274,8 +275,9 @@ mod tests {
 
     #[test]
     fn only_the_first_mail_wakes_the_shard() {
-        let (mailbox, woken, mut mail) =
-            (Mailbox::new(MAX_BYTES), Arc::new(Count::default()), Mail::default());
+        let mailbox = Mailbox::new(MAX_BYTES);
+        let woken = Arc::new(Count::default());
+        let mut mail = Mail::default();
         let waker = Waker::from(Arc::clone(&woken));
         assert!(!mailbox.take(&mut mail, &waker));
         mailbox.post_read(1, Ok(()));
@@ -298,7 +300,8 @@ mod tests {
 
     #[test]
     fn too_many_events_are_replaced_by_their_last_revision() {
-        let (mailbox, mut mail) = (Mailbox::new(MAX_BYTES), Mail::default());
+        let mailbox = Mailbox::new(MAX_BYTES);
+        let mut mail = Mail::default();
         mailbox.set_watched(&mut Hub::new(1), true);
         let waker = Waker::noop();
         mailbox.post_events(&batch(2), MAX_BYTES);
@@ -314,8 +317,9 @@ mod tests {
 
     #[test]
     fn a_shard_without_streams_is_not_woken_for_events() {
-        let (mailbox, woken, mut mail) =
-            (Mailbox::new(MAX_BYTES), Arc::new(Count::default()), Mail::default());
+        let mailbox = Mailbox::new(MAX_BYTES);
+        let woken = Arc::new(Count::default());
+        let mut mail = Mail::default();
         let waker = Waker::from(Arc::clone(&woken));
         assert!(!mailbox.take(&mut mail, &waker));
         mailbox.post_events(&batch(2), 1);
@@ -348,7 +352,8 @@ mod tests {
 
     #[test]
     fn a_shard_is_woken_only_for_events_that_it_wants() {
-        let (mailbox, woken) = (Mailbox::new(MAX_BYTES), Arc::new(Count::default()));
+        let mailbox = Mailbox::new(MAX_BYTES);
+        let woken = Arc::new(Count::default());
         let waker = Waker::from(Arc::clone(&woken));
         let mut hub = Hub::new(1);
         let stream = hub.open_stream();

@@ -82,7 +82,9 @@ impl Node {
     /// # Errors
     /// If `config` or `restored` contradicts itself.
     pub fn new(config: Config, restored: Restored) -> Result<Node, Error> {
-        let (id, election_ticks, applied) = (config.id, config.election_ticks, restored.applied);
+        let id = config.id;
+        let election_ticks = config.election_ticks;
+        let applied = restored.applied;
         let committed = restored.hard_state.commit.max(applied);
         let is_committed = |entry: &&Entry| entry.is_conf_change() && entry.index <= committed;
         let starts_at = restored.entries.iter().rfind(is_committed).map_or(applied, |entry| entry.index);

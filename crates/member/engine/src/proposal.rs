@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn request_ids_differ_between_members() {
-        let (own, other) = (0xb71f_7532_0dc0_6a6c, 0xb71f_7532_0dc0_6a6d);
+        let own = 0xb71f_7532_0dc0_6a6c;
+        let other = 0xb71f_7532_0dc0_6a6d;
         let mut count = RequestId::first(u64::MAX, own);
         for _ in 0..3 {
             let id = RequestId::new(count, 5);

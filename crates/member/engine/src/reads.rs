@@ -61,7 +61,8 @@ impl<R: Waiter<Result<(), Error>>> Reads<R> {
 
     /// The time from which the next round may begin, if one is needed.
     pub(crate) fn due(&self) -> Option<Duration> {
-        let (oldest, newest) = (self.waiting.first()?, self.waiting.last()?);
+        let oldest = self.waiting.first()?;
+        let newest = self.waiting.last()?;
         match self.asked {
             _ if self.pause => None,
             None => Some(Duration::ZERO),

@@ -322,7 +322,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         let counts = local.hub.counts();
         let before = std::mem::replace(&mut local.counts, counts);
         host.watchers_changed(before, counts);
-        let (had, has) = (before.streams > 0, counts.streams > 0);
+        let had = before.streams > 0;
+        let has = counts.streams > 0;
         if had != has {
             host.engine().mailboxes[self.number].set_watched(&mut local.hub, has);
         }

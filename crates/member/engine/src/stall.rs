@@ -52,7 +52,8 @@ impl Waits {
     pub(crate) fn consequences(self, election_ticks: u64, leads: bool, is_alone: bool) -> Stall {
         let lasts = |wait: u64, timeouts: u64| wait >= timeouts.saturating_mul(election_ticks);
         let blocked = self.apply.max(self.shard);
-        let (wal_hangs, database_hangs) = (lasts(self.wal, 1), lasts(self.database, DISK_STALL));
+        let wal_hangs = lasts(self.wal, 1);
+        let database_hangs = lasts(self.database, DISK_STALL);
         // With a hanging database, lease renewals would stop once the write buffer is full. An unreachable leader would get no forwarded renewals. And wrong data would spread, since snapshots come from the leader.
         let cannot_lead = database_hangs || lasts(self.unreachable, 1) || self.differs_from_majority;
         let patience = if self.is_buffer_full { DISK_STALL } else { OTHER_STALL };

@@ -58,7 +58,8 @@ fn receive(node: &mut Node, from: u64, term: u64, body: Body) -> Ready {
 }
 
 fn append(prev: (u64, u64), entries: Vec<Entry>, commit: u64) -> Body {
-    let (prev_index, prev_term) = (Index(prev.0), Term(prev.1));
+    let prev_index = Index(prev.0);
+    let prev_term = Term(prev.1);
     Body::Append { prev_index, prev_term, entries, commit: Index(commit) }
 }
 

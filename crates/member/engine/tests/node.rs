@@ -187,7 +187,8 @@ fn follower() -> (Node, u64) {
         receive(&mut node, 2, 1, heartbeat());
         node
     };
-    let (mut twin, mut node) = (led(), led());
+    let mut twin = led();
+    let mut node = led();
     let campaigns = |_: &u64| {
         tick(&mut twin);
         twin.raft().status().role != RoleKind::Follower

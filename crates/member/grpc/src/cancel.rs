@@ -40,7 +40,8 @@ mod tests {
     #[tokio::test]
     async fn work_continues_after_its_call_is_canceled_only_if_it_must_finish() {
         for must_finish in [true, false] {
-            let ((apply, applied), (release, released)) = (oneshot::channel::<u8>(), oneshot::channel());
+            let (apply, applied) = oneshot::channel::<u8>();
+            let (release, released) = oneshot::channel();
             let work = Box::pin(async { release.send(applied.await) });
             assert_eq!(to_the_end(work, || must_finish).now_or_never(), None);
             assert_eq!(apply.send(7).is_ok(), must_finish);

@@ -56,7 +56,8 @@ fn start(deflated: usize) -> Result<Vec<u8>, Status> {
 
 /// Compresses a short framed message.
 pub(crate) fn message(framed: &[u8]) -> Result<Bytes, Status> {
-    let (mut blocks, mut sum) = (Vec::new(), Crc::new());
+    let mut blocks = Vec::new();
+    let mut sum = Crc::new();
     sum.update(&framed[PREFIX..]);
     framed[PREFIX..].chunks(BLOCK).try_for_each(|block| deflate(block, &mut blocks))?;
     Ok(start(blocks.len())?.into_iter().chain(blocks).chain(end(&sum)).collect())
@@ -98,7 +99,8 @@ impl Compressor {
             } else if self.left <= BLOCK {
                 return self.short().await;
             }
-            let (again, mut deflated) = ((!is_previewed).then(|| (self.source.clone(), self.left)), 0);
+            let again = (!is_previewed).then(|| (self.source.clone(), self.left));
+            let mut deflated = 0;
             while self.left > 0 {
                 self.block(&mut piece).await?;
                 deflated += std::mem::take(&mut piece).len();

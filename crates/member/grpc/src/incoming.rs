@@ -198,7 +198,8 @@ impl<B: Body<Data = Bytes, Error = io::Error> + Unpin> Requests<B> {
         if !std::future::poll_fn(|context| self.poll_data(context)).await? {
             return Ok(None);
         }
-        let (mut prefix, mut filled) = ([0; PREFIX], 0);
+        let mut prefix = [0; PREFIX];
+        let mut filled = 0;
         let fill = |part: &[u8]| {
             prefix[filled..][..part.len()].copy_from_slice(part);
             filled += part.len();
@@ -351,8 +352,10 @@ mod tests {
         let budget = Budget::new(Mode::Enforce, None, 1);
         let mut memory = Memory::Buffer(StreamBuffer::new(&budget, None));
         let frames = stream.chunks(size).map(|data| Ok(Frame::data(Bytes::copy_from_slice(data))));
-        let (body, gzip) = (StreamBody::new(stream::iter(frames)), HeaderValue::from_static("gzip"));
-        let (mut requests, mut lengths) = (Requests::new(body, Some(&gzip), 40_000).unwrap(), Vec::new());
+        let body = StreamBody::new(stream::iter(frames));
+        let gzip = HeaderValue::from_static("gzip");
+        let mut requests = Requests::new(body, Some(&gzip), 40_000).unwrap();
+        let mut lengths = Vec::new();
         let code = loop {
             match requests.next(&mut memory).now_or_never().unwrap() {
                 Ok(Some(message)) => lengths.push(message.len()),
@@ -382,7 +385,8 @@ mod tests {
 
     #[test]
     fn a_malformed_message_ends_the_stream() {
-        let (cut, trailing) = (framed(1, &GZIP[..30]), framed(1, &[GZIP, b"garbage"].concat()));
+        let cut = framed(1, &GZIP[..30]);
+        let trailing = framed(1, &[GZIP, b"garbage"].concat());
         for stream in [&[0, 0][..], &[0, 0, 0, 0, 2, 7], &framed(2, b""), &framed(1, b""), &cut, &trailing] {
             let (lengths, code, _) = read(stream, 7);
             assert_eq!((lengths, code), (vec![], Code::Internal), "{stream:?}");

@@ -73,7 +73,8 @@ async fn long_range(
     let message = Sections::of(&range::long_body(selection.selected, Some(header)));
     let flow = Flow::of(&**member, call, &request.key);
     let mut response = LongResponse::admit(message, flow, selection.permit).await?;
-    let (reader, request) = (Arc::clone(member), request.clone());
+    let reader = Arc::clone(member);
+    let request = request.clone();
     response.on_read = Some(Box::new(move |took| {
         if took > reader.config().warning_apply {
             server::slow_range(&reader, &request, Ok(extent), took);

@@ -260,7 +260,8 @@ impl Load {
             drop(expired);
         }
         let State { now, before, curves, .. } = &mut *state;
-        let (calls, took) = (now.total, now.began.elapsed());
+        let calls = now.total;
+        let took = now.began.elapsed();
         *before = std::mem::replace(now, Slice::new());
         curves.end_step(calls, took, time, db_size);
     }
@@ -488,11 +489,13 @@ mod tests {
             ["/r/pods/a/1", "/r/pods/a/2", "/r/pods/b/1", "/r/pot", "/r/x/1", "job:1", "jam"];
         const PREFIXES: [&str; 8] = ["", "/r/", "/r/pods/", "/r/pods/a/", "/r/po", "j", "job:", "/none/"];
         for seed in 0..20 {
-            let (load, mut random) = (Load::new(1), Random::new(seed));
+            let load = Load::new(1);
+            let mut random = Random::new(seed);
             PREFIXES.iter().for_each(|prefix| _ = load.top(By::User, prefix.as_bytes(), 1));
             let mut truth = Vec::new();
             for _ in 0..300 {
-                let (key, user) = (random.pick(&KEYS), random.pick(&["ann", "bob"]));
+                let key = random.pick(&KEYS);
+                let user = random.pick(&["ann", "bob"]);
                 let who = Who { number: Method::Put as usize, address: None, agent: user.as_bytes(), user };
                 let took = Duration::from_micros(random.below(9_000));
                 let outcome = Counts::of_outcome(random.one_in(5), Some(took));
@@ -517,7 +520,8 @@ mod tests {
             {
                 let (mut expected, mut total) = (BTreeMap::<&[u8], Counts>::new(), Counts::default());
                 for (key, user, counts) in truth.iter().filter(|(key, ..)| key.starts_with(prefix)) {
-                    let (prefix, key) = (prefix.as_bytes(), key.as_bytes());
+                    let prefix = prefix.as_bytes();
+                    let key = key.as_bytes();
                     let name = match by {
                         By::Key => key,
                         By::Folder if folder(prefix) == prefix => folder(key),

@@ -93,7 +93,10 @@ impl LongResponse {
             sections.encoded_bytes() + sections.lists().map(|list| LIST_BYTES + list.memory()).sum::<usize>();
         let records = sections.lists().map(RecordList::len).sum::<usize>();
         let is_read_here = length <= MANY_BYTES && records <= MANY_RECORDS;
-        let (mut lists, mut short, mut whole, mut record) = (Permit::default(), None, None, 0);
+        let mut lists = Permit::default();
+        let mut short = None;
+        let mut whole = None;
+        let mut record = 0;
         if is_read_here && length <= PART {
             drop(permit);
             short = Some(flow.reserve(Resource::Parts, length, held).await?);
@@ -125,7 +128,9 @@ impl LongResponse {
             None => None,
         };
         let _lists = (lists, flow.connection().open_list());
-        let (flow, took, read) = (flow.started(), Duration::ZERO, Bytes::new());
+        let flow = flow.started();
+        let took = Duration::ZERO;
+        let read = Bytes::new();
         Ok(LongResponse {
             sections,
             flow,
@@ -189,7 +194,8 @@ impl LongResponse {
             if left == 0 {
                 return self.sections.failure.take().map_or(Ok(None), Err);
             }
-            let (most, least) = (left.min(PART + self.record), left.min(SMALL_PART + self.record));
+            let most = left.min(PART + self.record);
+            let least = left.min(SMALL_PART + self.record);
             let (permit, part) = if let Some(permit) = self.whole.take() {
                 (permit, left)
             } else if let Some(permit) = self.flow.try_spare(Resource::Parts, most) {
@@ -224,7 +230,8 @@ impl LongResponse {
         } else if is_quick {
             self.flow.pace(self.last_part.as_micros() as usize * KEYS_PER_MICROSECOND).await;
         }
-        let (reads, flow) = (self.flow.reads(), self.flow.clone());
+        let reads = self.flow.reads();
+        let flow = self.flow.clone();
         let repeat = move |mut sections: Sections| {
             let bytes = if bytes == PART { DISK_PART } else { bytes };
             sections.shrink();

@@ -65,7 +65,8 @@ async fn confirm(member: &Member, call: &Call) -> Option<Confirmation> {
         call.deadline.map_or(Duration::MAX, |deadline| deadline.saturating_sub(member.now()) / 2);
     let limit = time_allowed.min(member.config().duties.election_timeout);
     tokio::time::timeout(limit, member.read_index()).await.ok()?.ok()?;
-    let (raft, peers) = (member.raft(), member.peers());
+    let raft = member.raft();
+    let peers = member.peers();
     let leader = if raft.is_leader() { Some(peers.process()) } else { peers.process_of(raft.leader()) };
     let is_root = service::access::is_root(member, call);
     member.damage().is_none().then_some(Confirmation { leader_process: leader.unwrap_or(0), is_root })
@@ -184,7 +185,8 @@ pub(crate) async fn hash_kv(
     HashKvRequest { revision }: HashKvRequest,
 ) -> Result<HashKvResponse, Status> {
     let _in_flight = admit(member, call)?;
-    let (store, backend) = (member.store().clone(), member.backend().clone());
+    let store = member.store().clone();
+    let backend = member.backend().clone();
     let started = Instant::now();
     let current = store.current_revision();
     let hash = hash_in_turn(member, call, move || {

@@ -116,7 +116,8 @@ impl CallRecord {
 
     /// Counts a sample of a response's events under their keys. `has_folder` is whether [`CallRecord::count`] gets their folder.
     pub(crate) fn count_keys(&self, frame: &watch::Frame, has_folder: bool) {
-        let (load, mut keys) = (&self.observers().load, None);
+        let load = &self.observers().load;
+        let mut keys = None;
         load.sample_events(frame.events(), |skipped, events| {
             let Some(key) = keys.get_or_insert_with(|| frame.keys()).nth(skipped) else { return };
             let bytes = frame.encoded_len() as u64 * events / frame.events() as u64;
@@ -128,7 +129,8 @@ impl CallRecord {
 
     /// Counts a finished call. A call with a long response is finished when its last piece has been handed over.
     fn account(&self, details: &CallDetails, code: Code, headers: Option<&HeaderMap>, took: Duration) {
-        let (method, who) = (self.caller.method, self.who(&details.user));
+        let method = self.caller.method;
+        let who = self.who(&details.user);
         let is_unary = method.kind() == MethodKind::Unary;
         // Streams and blocking calls are not timed, since they last as long as their clients like. RangeStream is timed, because it is an ordinary list in parts.
         let is_timed = is_unary && !method.blocks() || method == Method::RangeStream;
@@ -151,7 +153,9 @@ impl CallRecord {
             }
             // Inspect calls are left out of `cairn slow`. They wait for members that do not respond, so the command would list itself.
             if is_timed && !self.caller.is_inspection {
-                let (member, remote, began) = (self.member(), self.caller.remote, self.began);
+                let member = self.member();
+                let remote = self.caller.remote;
+                let began = self.began;
                 let call = EndedCall { member, method, who, remote, details, began, took, code, headers };
                 slot.journal.add(&call, frequent);
             }

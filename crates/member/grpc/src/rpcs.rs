@@ -22,7 +22,9 @@ use crate::{
 /// Calls a function of `service`, and lets it continue after the call is canceled if it has set `must_finish`.
 macro_rules! to_the_end {
     ($member:expr, $call:expr, $record:expr, $function:path, $request:expr) => {{
-        let (member, mut call, request) = (Arc::clone($member), $call.clone(), $request);
+        let member = Arc::clone($member);
+        let mut call = $call.clone();
+        let request = $request;
         let _caller = call.link.insert(service::CallerLink::default()).guard();
         let work = Box::pin(async move { $function(&*member, &call, request).await });
         cancel::to_the_end(work, || $record.details().must_finish).await
@@ -39,7 +41,8 @@ pub(crate) async fn call(
     record: &Arc<CallRecord>,
     requests: RequestMessages,
 ) -> Result<RpcOutput, Status> {
-    let (shared, member) = (&handlers.member, &*handlers.member);
+    let shared = &handlers.member;
+    let member = &*handlers.member;
     // Runs a put or a deletion. A write that is quickly applied and holds no memory is simply dropped when it is canceled, and any other runs to its end.
     macro_rules! kv_write {
         ($function:path, $is_short:expr) => {{
@@ -114,7 +117,8 @@ fn call_other<'a>(
     record: &'a Arc<CallRecord>,
     requests: RequestMessages,
 ) -> BoxFuture<'a, Result<RpcOutput, Status>> {
-    let (shared, member) = (&handlers.member, &*handlers.member);
+    let shared = &handlers.member;
+    let member = &*handlers.member;
     // Calls a function of `service` that returns a message.
     macro_rules! unary {
         ($host:expr, $function:path) => {
@@ -149,7 +153,8 @@ fn call_other<'a>(
             Ok(RpcOutput::Body(stream_range::chunks(Arc::clone(shared), caller, call.clone(), request)))
         }),
         Method::Watch => Box::pin(async move {
-            let (requests, messages) = (requests.into_stream(), handlers.metrics.messages(call.method));
+            let requests = requests.into_stream();
+            let messages = handlers.metrics.messages(call.method);
             let frames =
                 watch::frames(Arc::clone(shared), call.clone(), Arc::clone(record), requests, messages);
             Ok(RpcOutput::Body(watch_body::body(shared, frames)))
@@ -164,7 +169,8 @@ fn call_other<'a>(
             lease::respond(listed).await
         }),
         Method::LeaseKeepAlive => Box::pin(async move {
-            let (requests, messages) = (requests.into_stream(), handlers.metrics.messages(call.method));
+            let requests = requests.into_stream();
+            let messages = handlers.metrics.messages(call.method);
             Ok(RpcOutput::stream(lease::keep_alive(Arc::clone(shared), call.clone(), requests, messages)))
         }),
 

@@ -130,7 +130,8 @@ impl Sections {
             match section {
                 Section::Encoded(encoded) => out.extend_from_slice(encoded),
                 Section::Records { field, list, next } => {
-                    let (part, start) = (list.part(*next, bytes - out.len()), out.len());
+                    let part = list.part(*next, bytes - out.len());
+                    let start = out.len();
                     let prefix = |length, out: &mut BytesMut| write_delimited(*field, length, out);
                     if self.failure.is_none()
                         && let Err(error) = list.write(part.clone(), out, prefix)

@@ -93,7 +93,8 @@ impl Services {
     ) -> Result<ResponseMessages, Status> {
         let input = Some(RpcInput::Messages(requests, extensions.remove()));
         let caller = &Arc::new(Caller::new(&self.0, method, &headers, &extensions));
-        let (headers, began) = (&headers, Instant::now());
+        let headers = &headers;
+        let began = Instant::now();
         let mut rpc = IncomingRpc { caller, headers, began, deadline: None, is_backlogged: false, input };
         match self.0.serve(&mut rpc).await {
             Reply::Message(framed) => Ok(ResponseMessages::One(framed.slice(PREFIX..))),
@@ -163,7 +164,8 @@ enum Route {
 async fn serve_grpc(GrpcRequest { head, body, began, deadline, is_backlogged }: GrpcRequest) -> Reply {
     match head.derived(|| -> Route { unreachable!("`Services::call_grpc` has found the route") }) {
         Route::Listed(caller) => {
-            let (headers, input) = (&head.parts.headers, Some(RpcInput::Grpc(body)));
+            let headers = &head.parts.headers;
+            let input = Some(RpcInput::Grpc(body));
             caller
                 .handlers
                 .serve(&mut IncomingRpc { caller, headers, began, deadline, is_backlogged, input })
@@ -180,7 +182,8 @@ async fn serve_grpc(GrpcRequest { head, body, began, deadline, is_backlogged }: 
 impl Handlers {
     /// Counts, traces and records a call.
     async fn serve(&self, rpc: &mut IncomingRpc<'_>) -> Reply {
-        let (caller, method) = (rpc.caller, rpc.caller.method);
+        let caller = rpc.caller;
+        let method = rpc.caller.method;
         let is_grpc = matches!(rpc.input, Some(RpcInput::Grpc(_)));
         let mut counted = caller.counters.start(rpc.began, rpc.deadline);
         caller.listed.iter().for_each(|listed| listed.count_request());
@@ -249,7 +252,8 @@ impl Handlers {
         call: &mut Call,
         record: &Arc<CallRecord>,
     ) -> Result<RpcOutput, Status> {
-        let (member, caller) = (&*self.member, &**rpc.caller);
+        let member = &*self.member;
+        let caller = &**rpc.caller;
         service::access::check_learner(member, call.method).map_err(status::of)?;
         if member.replication.is_replica() && call.method.needs_member() {
             return Err(Status::failed_precondition(
@@ -300,7 +304,9 @@ impl Handlers {
         input: RpcInput,
         call: &mut Call,
     ) -> Result<(RequestMessages, Admitted), Status> {
-        let (member, connection, encoding) = (&*self.member, &caller.connection, caller.encoding.as_ref());
+        let member = &*self.member;
+        let connection = &caller.connection;
+        let encoding = caller.encoding.as_ref();
         let limit = member.config().max_request_bytes.saturating_add(REQUEST_OVERHEAD);
         let stream = match input {
             RpcInput::Grpc(body) if call.method.kind() == MethodKind::BidiStream => {

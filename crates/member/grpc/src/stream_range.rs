@@ -54,7 +54,8 @@ pub(crate) fn chunks(member: Arc<Member>, caller: LongCall, call: Call, mut requ
 
 impl Progress {
     async fn next(&mut self) -> Result<LongResponse, Status> {
-        let (member, flow) = (&*self.member, &self.flow);
+        let member = &*self.member;
+        let flow = &self.flow;
         let selection = range::select(member, &self.request, || flow.clone(), &mut member.now()).await;
         let Selection { selected: mut chunk, permit } = selection.map_err(status::of)?;
         if self.revision == 0 {
@@ -69,7 +70,8 @@ impl Progress {
         if is_divisible(&self.request) && shorten(&mut chunk, target) {
             self.request.limit = chunk.records.len() as i64;
         }
-        let (keys, before) = (chunk.records.len(), self.sent);
+        let keys = chunk.records.len();
+        let before = self.sent;
         self.sent += keys as i64;
         self.done = !chunk.more || self.sent >= self.limit;
         if self.done {

@@ -60,7 +60,8 @@ impl Tracer {
                 (trace, 0)
             }
         };
-        let (began, at) = (Instant::now(), SystemTime::now());
+        let began = Instant::now();
+        let at = SystemTime::now();
         let name = path.trim_start_matches('/').to_owned();
         Some(Trace(Arc::new(TracedCall {
             tracer: self.clone(),
@@ -252,7 +253,10 @@ impl Parent {
             let is_hex = part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
             u128::from_str_radix(part, 16).ok().filter(|_| is_hex)
         };
-        let (version, trace, span, flags) = (hex(2)?, hex(32)?, hex(16)?, hex(2)?);
+        let version = hex(2)?;
+        let trace = hex(32)?;
+        let span = hex(16)?;
+        let flags = hex(2)?;
         // A later version may have more fields.
         let is_whole = version != 0 || parts.next().is_none();
         let is_valid = version != 255 && trace != 0 && span != 0 && is_whole;
@@ -323,7 +327,8 @@ mod tests {
         let began = Instant::now();
         trace.part("put", began, vec![attribute("key", "k")], &[("Send raft proposal", began)], Some("no"));
         trace.end(14);
-        let (part, call) = (queue.try_recv().expect("a span"), queue.try_recv().expect("a span"));
+        let part = queue.try_recv().expect("a span");
+        let call = queue.try_recv().expect("a span");
         assert_eq!(part.trace_id, call.trace_id);
         assert_eq!(part.parent_span_id, call.span_id);
         assert_eq!(call.parent_span_id, 0x00f0_67aa_0ba9_02b7_u64.to_be_bytes());

@@ -184,7 +184,8 @@ impl WatchFrames {
         let Some((since, kind)) = std::mem::replace(&mut self.last_sent, next.map(|kind| (now, kind))) else {
             return;
         };
-        let (metrics, took) = (self.member.metrics(), now - since);
+        let metrics = self.member.metrics();
+        let took = now - since;
         match kind {
             Kind::Events(events) => {
                 metrics.watch_events.observe(0, took);
@@ -232,7 +233,8 @@ impl WatchFrames {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 let identity = service::access::identify(&*self.member, &self.call);
-                let (flow, memory) = (self.flow(), &mut self.memory);
+                let flow = self.flow();
+                let memory = &mut self.memory;
                 let reserve = |bytes| flow.hold_watchers(memory, bytes);
                 let refusal =
                     service::watches::create(&*self.member, &self.watchers, identity, &create, reserve);
@@ -267,7 +269,8 @@ impl WatchFrames {
             self.handled = 0;
             return Poll::Ready(Ok(Next::Yield));
         }
-        let (store, lock) = (self.member.store(), self.watchers.lock());
+        let store = self.member.store();
+        let lock = self.watchers.lock();
         let (measurement, is_catch_up_due) =
             self.hub(|hub, stream| (Measurement::due(hub, stream, store), hub.is_catch_up_due(stream)));
         if let Some(measurement) = measurement {

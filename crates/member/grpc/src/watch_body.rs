@@ -218,7 +218,8 @@ impl Encoder {
 
     /// Encodes a short frame as one piece, as [`crate::WantsPreviews`] promises.
     async fn read_frame(&mut self, frame: Box<Frame>) -> Result<(), Status> {
-        let (flow, length) = (self.frames.flow(), frame.encoded_len());
+        let flow = self.frames.flow();
+        let length = frame.encoded_len();
         let prefix = crate::sections::prefix(length)?;
         let permit = flow.reserve(Resource::Parts, prefix.len() + length, 0).await?;
         let read = flow.read_rows(length, frame, move |frame| {
@@ -247,7 +248,8 @@ impl Encoder {
     /// Reads a step on another thread.
     async fn read_step(&mut self, mut step: DeferredStep) -> Result<(), Status> {
         if !step.is_long() {
-            let (memory, store) = (self.reserve_step().await?, self.store.clone());
+            let memory = self.reserve_step().await?;
+            let store = self.store.clone();
             let read =
                 self.frames.flow().read_disk(memory, step, move |step| step.read_short(&store, memory));
             let chunk;
@@ -263,7 +265,8 @@ impl Encoder {
     /// Measures a long revision, waits for its memory, and reads it.
     async fn read_revision(&mut self, long: DeferredStep) -> Result<(), Status> {
         self.step = None;
-        let (flow, store) = (self.frames.flow(), self.store.clone());
+        let flow = self.frames.flow();
+        let store = self.store.clone();
         let (cost, long, store) = flow
             .read(LONG_READ_KEYS, move || (long.measure(&store), long, store))
             .await
@@ -283,7 +286,8 @@ impl Encoder {
 
     /// The next piece, which is empty only before a pause.
     fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Vec<u8>> {
-        let (mut piece, limit) = (Vec::new(), if self.flow.is_tight() { SHORT_PIECE } else { PIECE });
+        let mut piece = Vec::new();
+        let limit = if self.flow.is_tight() { SHORT_PIECE } else { PIECE };
         while piece.len() < FULL_PIECE.min(limit / 2) && self.pause.is_none() {
             match self.poll_append(context, &mut piece, limit) {
                 Poll::Ready(Ok(())) => {}

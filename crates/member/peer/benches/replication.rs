@@ -54,7 +54,8 @@ impl Events for Echo {
                 Body::Append { prev_index, entries, .. } => {
                     let index = Index(prev_index.0 + entries.len() as u64);
                     let body = Body::AppendResponse { index, reject: None };
-                    let (to, from) = (message.from, message.to);
+                    let to = message.from;
+                    let from = message.to;
                     answers.push(Message { to, from, term: Term(2), body });
                 }
                 _ => {
@@ -111,7 +112,9 @@ fn main() {
     println!("under way  entries   rounds/s  µs of processor a round");
     for (under_way, entries) in [(1, 1), (1, 50), (1, 500), (4, 1), (16, 1), (64, 1), (64, 10)] {
         leader.entries.store(entries, Ordering::Relaxed);
-        let (before, used, start) = (leader.rounds.load(Ordering::Relaxed), processor(), Instant::now());
+        let before = leader.rounds.load(Ordering::Relaxed);
+        let used = processor();
+        let start = Instant::now();
         for _ in 0..under_way {
             leader_peers.send(vec![leader.append()]);
         }

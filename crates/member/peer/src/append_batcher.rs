@@ -227,7 +227,8 @@ mod tests {
 
     /// Two appends with entries 500 us apart, at index 1 and 2, and the time after them.
     fn busy() -> (AppendBatcher, Instant) {
-        let (mut batcher, start) = (AppendBatcher::default(), Instant::now());
+        let mut batcher = AppendBatcher::default();
+        let start = Instant::now();
         assert_eq!(batcher.add_deferrable(append(1, 0, 1), start), [append(1, 0, 1)], "nothing is known yet");
         let now = start + Duration::from_micros(500);
         assert_eq!(batcher.take(append(2, 0, 1), now), [append(2, 0, 1)]);

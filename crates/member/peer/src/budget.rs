@@ -60,7 +60,8 @@ mod tests {
     fn the_budget_is_bounded_and_returned() {
         const MOST: usize = 1_000;
         let budget = Budget::new(MOST);
-        let (mut one, mut other) = (budget.share(), budget.share());
+        let mut one = budget.share();
+        let mut other = budget.share();
         assert!(one.take(MOST - 10) && other.take(10));
         assert!(!other.take(1) && !one.take(usize::MAX));
         drop(one);

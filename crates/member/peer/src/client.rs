@@ -191,7 +191,8 @@ fn exchange(
             requests.expect(head.extensions.get::<To>().map(|to| to.0));
             requests.send(head.method, &head.uri.to_string(), head.headers, Content::Whole(body)).await
         };
-        let (began, mut kept) = (Instant::now(), Unused::take(&key));
+        let began = Instant::now();
+        let mut kept = Unused::take(&key);
         let response = match &mut kept {
             // The peer may have closed the pooled connection, which only the next request shows.
             Some(requests) => {
@@ -234,7 +235,8 @@ async fn collect(
     longest: usize,
     limit: Duration,
 ) -> Result<Bytes, ClientError> {
-    let (mut body, mut parts) = (std::pin::pin!(Limited::new(body, longest)), Vec::new());
+    let mut body = std::pin::pin!(Limited::new(body, longest));
+    let mut parts = Vec::new();
     while let Some(frame) = step(limit, body.frame()).await? {
         let frame = frame.map_err(|error| match error.downcast::<hyper::Error>() {
             Ok(error) => ClientError::from(io::Error::other(*error)),
@@ -266,7 +268,8 @@ mod tests {
     async fn a_connection_is_not_reused_when_the_peer_is_about_to_close_it()
     -> Result<(), Box<dyn std::error::Error>> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let (url, tls) = (format!("http://{}", listener.local_addr()?), tls::Client::default());
+        let url = format!("http://{}", listener.local_addr()?);
+        let tls = tls::Client::default();
         let key = (tls.number(), false, Address::of(&url)?);
         let pass = async |time| {
             tokio::time::pause();
@@ -277,7 +280,8 @@ mod tests {
         let none = Duration::ZERO;
         for (transit, rest, is_reused) in [(none, none, true), (none, IDLE, false), (IDLE, none, false)] {
             let respond = async {
-                let (mut stream, mut head) = (listener.accept().await?.0, Vec::new());
+                let mut stream = listener.accept().await?.0;
+                let mut head = Vec::new();
                 while !head.ends_with(b"\r\n\r\n") {
                     head.push(stream.read_u8().await?);
                 }

@@ -133,7 +133,8 @@ mod tests {
 
     /// The second at which a link is first bad, within ten minutes. `probe` returns the milliseconds of each round trip.
     fn bad_after(bytes_per_second: f64, mut probe: impl FnMut(Duration) -> u64) -> Option<u64> {
-        let (mut health, mut now) = (Health::new(Duration::from_secs(1), Duration::ZERO), Duration::ZERO);
+        let mut health = Health::new(Duration::from_secs(1), Duration::ZERO);
+        let mut now = Duration::ZERO;
         while health.quality(now) != Quality::Bad && now.as_secs() < 600 {
             let took = Duration::from_millis(probe(now));
             let is_missed = took > health.limit();

@@ -163,7 +163,8 @@ impl Hub {
             remote.close();
         }
         drop(links);
-        let (id_text, urls) = (format!("{id:x}"), format!("{urls:?}"));
+        let id_text = format!("{id:x}");
+        let urls = format!("{urls:?}");
         if is_member {
             tracing::info!("remote-peer-id" = id_text, "remote-peer-urls" = urls, "added remote peer");
         } else {
@@ -236,7 +237,8 @@ impl Hub {
 
     /// Queues messages; [`Hub::flush`] follows. New entries may be delayed for members that `can_defer_append` names.
     pub(crate) fn queue(&self, messages: Vec<Message>, can_defer_append: impl Fn(NodeId) -> bool) {
-        let (mut lost, mut waits) = (false, false);
+        let mut lost = false;
+        let mut waits = false;
         let is_copy = self.clone_detection.is_copy();
         let links = self.links.read();
         for message in messages {

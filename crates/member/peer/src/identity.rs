@@ -152,7 +152,9 @@ pub(crate) fn parse_id(text: &str) -> Option<u64> {
 /// The major and minor number of a version `major.minor.patch`. Anything after the patch number is ignored.
 pub(crate) fn major_minor(version: &str) -> Option<(u64, u64)> {
     let mut parts = version.splitn(3, '.');
-    let (major, minor, patch) = (parts.next()?, parts.next()?, parts.next()?);
+    let major = parts.next()?;
+    let minor = parts.next()?;
+    let patch = parts.next()?;
     patch.starts_with(|first: char| first.is_ascii_digit()).then_some(())?;
     Some((major.parse().ok()?, minor.parse().ok()?))
 }

@@ -304,7 +304,8 @@ impl Link {
         connectivity.refusing.clear();
         if reading {
             connectivity.reading += 1;
-            let (open, most) = (connectivity.reading, Kind::ALL.len());
+            let open = connectivity.reading;
+            let most = Kind::ALL.len();
             assert!(open <= most, "{open} streams from peer {:x} are open, but the limit is {most}", self.id);
             if connectivity.reading == Kind::ALL.len() {
                 connectivity.both_since = Some(Instant::now());

@@ -42,7 +42,9 @@ pub(crate) fn response_body() -> String {
 /// Probes a peer until it is removed.
 pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>) {
     let longest = MEASURE_INTERVAL.min(hub.settings.read_timeout);
-    let (mut open, mut wrong_clock, mut measure_at) = (None, false, Duration::ZERO);
+    let mut open = None;
+    let mut wrong_clock = false;
+    let mut measure_at = Duration::ZERO;
     for turn in (0..3).cycle() {
         // The sleep ends at a multiple of the interval, so that the probes of all links share a wake-up.
         let interval = link.health.lock().interval().min(longest);
@@ -104,8 +106,10 @@ async fn probe(
     open: &mut Option<ProbeConnection>,
     is_padded: bool,
 ) -> Result<ProbeResponse, String> {
-    let (settings, limit) = (&hub.settings, link.health.lock().limit());
-    let (mut is_silent, mut was_missed) = (false, false);
+    let settings = &hub.settings;
+    let limit = link.health.lock().limit();
+    let mut is_silent = false;
+    let mut was_missed = false;
     let anew = async {
         let connected = Requests::connect(address, settings.credentials(), settings.limits()).await;
         let (requests, driver) = connected.map_err(|error| error.to_string())?;
@@ -140,7 +144,8 @@ async fn probe(
         timeout(settings.dial_timeout + settings.read_timeout, drive_with(count_misses, send_probe)).await;
     let result = result.unwrap_or_else(|_| Err("timed out".to_owned()));
     link.probe_counts.lock().add(result.as_ref().ok().map(|(response, _)| response.took), was_missed);
-    let (status, mut health) = (link.status(), link.health.lock());
+    let status = link.status();
+    let mut health = link.health.lock();
     let (response, connection) = result.inspect_err(|_| health.failed(hub.now()))?;
     *open = Some(connection);
     health.responded(hub.now(), response.took, was_missed);

@@ -168,9 +168,10 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
 
 /// Reads a stream and those that replace it, until the last one ends. A replaced stream is still read, since it may only be slow.
 async fn read(hub: &Hub, link: &Link, kind: Kind, address: &Address, stream: Stream) -> Failure {
-    let (process, start) =
-        (stream.process, |stream: Stream| Box::pin(maybe_done(stream.read(hub, link, kind))));
-    let (mut current, mut replaced) = (start(stream), FuturesUnordered::new());
+    let process = stream.process;
+    let start = |stream: Stream| Box::pin(maybe_done(stream.read(hub, link, kind)));
+    let mut current = start(stream);
+    let mut replaced = FuturesUnordered::new();
     loop {
         tokio::select! {
             biased;
@@ -306,7 +307,8 @@ impl Stream {
                         return Poll::Ready(Poll::Ready(Failure::Silent));
                     }
                     // The timer fires together with this member's last heartbeat before the deadline, if there is one, to save a wake-up.
-                    let (beat, end) = (hub.last_beat(last + limit), last + limit);
+                    let beat = hub.last_beat(last + limit);
+                    let end = last + limit;
                     deadline.as_mut().reset(if beat > Instant::now() { beat } else { end });
                 }
                 Poll::Pending

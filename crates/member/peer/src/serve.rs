@@ -103,7 +103,8 @@ fn accept_connection(hub: &Arc<Hub>, incoming: tls::Incoming, other: &mpsc::Send
         Ok(settled) => settled,
         Err(error) => return tracing::warn!(%error, "failed to accept a peer connection"),
     };
-    let (hub, other) = (Arc::clone(hub), other.clone());
+    let hub = Arc::clone(hub);
+    let other = other.clone();
     let from = socket.remote().map_or_else(|| "@".to_owned(), |remote| remote.to_string());
     if acceptor.is_plain_only() {
         let spawner = Arc::clone(&hub);
@@ -131,7 +132,8 @@ async fn connection(
     other: mpsc::Sender<Other>,
 ) {
     let remote = Remote(from.as_str().into());
-    let (is_stream, write_timeout) = (Arc::new(AtomicBool::new(false)), hub.settings.write_timeout);
+    let is_stream = Arc::new(AtomicBool::new(false));
+    let write_timeout = hub.settings.write_timeout;
     let limit = {
         let is_stream = Arc::clone(&is_stream);
         move || if is_stream.load(Ordering::Relaxed) { write_timeout } else { ABANDONED }
@@ -141,7 +143,9 @@ async fn connection(
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(remote.clone());
         is_stream.store(request.uri().path().starts_with(paths::STREAM), Ordering::Relaxed);
-        let (hub, server_session, other) = (Arc::clone(&hub), Arc::clone(&server_session), other.clone());
+        let hub = Arc::clone(&hub);
+        let server_session = Arc::clone(&server_session);
+        let other = other.clone();
         async move {
             Ok::<PeerResponse, Infallible>(match admit(&hub, &server_session, certificate, request) {
                 Ok(request) => {

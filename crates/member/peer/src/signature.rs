@@ -101,7 +101,8 @@ struct Session {
 impl Session {
     /// What the signature of the response to the last request covers.
     fn response(&self, status: StatusCode, headers: &HeaderMap) -> Vec<u8> {
-        let (number, status) = (self.requests.to_le_bytes(), status.as_str().as_bytes());
+        let number = self.requests.to_le_bytes();
+        let status = status.as_str().as_bytes();
         let [cluster, digest] = [CLUSTER_ID, DIGEST].map(|name| identity::text(headers, &name).as_bytes());
         joined(&[OF_RESPONSE, self.numbers.as_bytes(), &number, status, cluster, digest])
     }
@@ -109,8 +110,10 @@ impl Session {
     /// What the signature of the next request covers.
     fn head(&self, method: &Method, path: &str, headers: &HeaderMap) -> Vec<u8> {
         let number = self.requests.to_le_bytes();
-        let (to, digest) = (identity::text(headers, &RAFT_TO), identity::text(headers, &DIGEST));
-        let (numbers, method) = (self.numbers.as_bytes(), method.as_str().as_bytes());
+        let to = identity::text(headers, &RAFT_TO);
+        let digest = identity::text(headers, &DIGEST);
+        let numbers = self.numbers.as_bytes();
+        let method = method.as_str().as_bytes();
         let mut parts =
             vec![OF_REQUEST, numbers, &number, method, path.as_bytes(), to.as_bytes(), digest.as_bytes()];
         parts.extend([FROM, PEER_URLS, CLUSTER_ID].map(|name| identity::text(headers, &name).as_bytes()));
@@ -158,7 +161,8 @@ impl Handshake {
         else {
             return Responder::Untrusted;
         };
-        let (numbers, proofs) = (self.0.clone() + number, words.collect::<Vec<&str>>());
+        let numbers = self.0.clone() + number;
+        let proofs = words.collect::<Vec<&str>>();
         let parts = [OF_MEMBER, numbers.as_bytes(), &id.to_le_bytes()];
         let shared = |key: &&hmac::Key| {
             proofs.iter().any(|proof| is_signed(std::slice::from_ref(*key), &parts, proof))
@@ -345,7 +349,8 @@ mod tests {
 
     /// Greets a member with the id 7.
     fn greet(ours: &str, theirs: &str) -> (Responder, ServerSession) {
-        let (handshake, server_session) = (Handshake::new(), ServerSession::default());
+        let handshake = Handshake::new();
+        let server_session = ServerSession::default();
         let response = server_session.greet(&secret(theirs), 7, &handshake.headers(&secret(ours)));
         (handshake.read(&secret(ours), &HeaderMap::from_iter(response)), server_session)
     }
@@ -415,8 +420,8 @@ mod tests {
     fn a_response_is_valid_only_unchanged_and_for_its_request() {
         let (mut signer, server_session) = connected();
         let respond = |signer: &mut Signer| {
-            let (mut response, signed) =
-                (Response::new(()), server_session.check(&request(signer, "x")).unwrap().unwrap());
+            let mut response = Response::new(());
+            let signed = server_session.check(&request(signer, "x")).unwrap().unwrap();
             signed.sign_response(StatusCode::OK, response.headers_mut(), Some(b"body"));
             response
         };
@@ -450,7 +455,8 @@ mod tests {
         let proof = HeaderMap::from_iter(response(&handshake.headers(&required)));
         let Responder::Trusted { signer, .. } = handshake.read(&required, &proof) else { panic!("no proof") };
         assert_eq!((signer.is_required(), connected().0.is_required()), (true, false));
-        let (name, text) = (PROOF, identity::text(&proof, &PROOF));
+        let name = PROOF;
+        let text = identity::text(&proof, &PROOF);
         for unmarked in [text.replace("rv2", "v2"), text.replace("rv2", "r")] {
             let changed = HeaderMap::from_iter([(name.clone(), value(&unmarked))]);
             assert!(matches!(handshake.read(&required, &changed), Responder::Untrusted), "{unmarked}");

@@ -49,7 +49,8 @@ impl StreamBody {
             "remote-peer-id" = id,
             "established TCP streaming connection with remote peer"
         );
-        let (beat, sent) = (hub.beats(), Instant::now());
+        let beat = hub.beats();
+        let sent = Instant::now();
         let (taken, buffer) = Default::default();
         Some(StreamBody {
             hub,

@@ -196,7 +196,8 @@ fn etcd_accepts_this_member_as_a_peer() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let our_url = format!("http://{}", listener.local_addr().unwrap());
     let cluster = Cluster { dir: dir.path().to_owned(), etcd_url, our_url };
-    let (it, us) = (Cluster::member_id(&cluster.etcd_url), Cluster::member_id(&cluster.our_url));
+    let it = Cluster::member_id(&cluster.etcd_url);
+    let us = Cluster::member_id(&cluster.our_url);
     let etcd = cluster.start_etcd(&etcd_binary, &client_url);
 
     let (sender, events) = mpsc::channel();

@@ -62,14 +62,16 @@ fn idle_streams_stay_open() {
     let quick = |settings: &mut peer::Settings| settings.read_timeout = Duration::from_millis(300);
     let start = |id| Member::start_with(id, quick);
     let began = Instant::now();
-    let (one, two) = (start(1), start(2));
+    let one = start(1);
+    let two = start(2);
     one.add_peer(&two);
     two.add_peer(&one);
     one.wait_for_streams(&two);
     two.wait_for_streams(&one);
     // Heartbeats of both streams, for several times the read timeout. A stalled writer is rightly given up, and then
     // the count begins again.
-    let (mut since, mut before) = (None, 0);
+    let mut since = None;
+    let mut before = 0;
     wait_until("heartbeats without a disconnect", || {
         let status = &one.peers.status()[0];
         if status.active_since != since {
@@ -105,7 +107,8 @@ fn a_restarted_peer_is_connected_again() {
 
 #[test]
 fn a_peer_is_connected_at_its_new_address() {
-    let (one, two) = (Member::start(1), Member::start(2));
+    let one = Member::start(1);
+    let two = Member::start(2);
     let nobody = Port::reserve().unwrap();
     one.peers.add(2, &[nobody.url()]);
     one.peers.send(vec![heartbeat(1, 2, 1)]);
@@ -189,7 +192,8 @@ fn streams_that_a_firewall_has_forgotten_are_replaced_before_their_timeout() {
 
 #[test]
 fn a_connection_that_breaks_anywhere_is_restored() {
-    let (one, two) = (Member::start(1), Member::start(2));
+    let one = Member::start(1);
+    let two = Member::start(2);
     let connection = BreakableConnection::to(&two);
     one.peers.add(2, std::slice::from_ref(&connection.fake_peer.url));
     let back = BreakableConnection::to(&one);
@@ -238,7 +242,8 @@ fn a_connection_that_breaks_anywhere_is_restored() {
 #[test]
 fn a_slow_peer_does_not_delay_another() {
     let one = Member::start_with(1, |settings| settings.queue_bytes = 4 << 20);
-    let (fast, silent) = (Member::start(2), FakePeer::streaming(Vec::new()));
+    let fast = Member::start(2);
+    let silent = FakePeer::streaming(Vec::new());
     one.add_peer(&fast);
     fast.add_peer(&one);
     one.peers.add(3, std::slice::from_ref(&silent.url));
@@ -282,7 +287,8 @@ fn a_peer_that_reads_nothing_loses_its_stream_but_not_a_response() {
 
 #[test]
 fn a_database_that_cannot_be_sent_is_reported() {
-    let (one, two) = (Member::start(1), Member::start(2));
+    let one = Member::start(1);
+    let two = Member::start(2);
     // The receiver is unknown, does not run, or refuses it.
     one.peers.send_snapshot(snapshot(1, 9, 4), database(b"database"));
     let nobody = Port::reserve().unwrap();

@@ -107,7 +107,8 @@ fn a_database_arrives_with_its_message() {
 
 #[test]
 fn peers_connect_in_any_order_of_starts() {
-    let (one, two) = (Member::start(1), Member::start(2));
+    let one = Member::start(1);
+    let two = Member::start(2);
     one.add_peer(&two);
     assert_eq!(one.peers.active_since(2), None);
     // Member 2 does not know 1 as a member yet, but has its URLs.

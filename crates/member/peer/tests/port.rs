@@ -135,7 +135,8 @@ fn posts_are_refused_from_members_with_open_streams() {
 
 #[test]
 fn an_unknown_sender_can_be_sent_messages() {
-    let (one, two) = (Member::start(1), Member::start(2));
+    let one = Member::start(1);
+    let two = Member::start(2);
     for urls in ["no URL", "http://", "ftp://a:1,,", "unix://", "http://[::1", &two.url] {
         let answer = ask(&one, "POST", "/raft", &with("X-PeerURLs", urls), &heartbeat(1, 2));
         assert_eq!(answer.status, 204, "{urls}");

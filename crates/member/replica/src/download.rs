@@ -22,8 +22,8 @@ pub async fn download<Stored: Future<Output = io::Result<()>>>(
     mut store: impl FnMut(&SnapshotMeta, Piece) -> Stored,
 ) -> Result<SnapshotMeta, Error> {
     let malformed = || Error::Failed("its snapshot is malformed".to_owned());
-    let (mut series, mut next) =
-        (Series::new(link, window_bytes), NextPiece { accepts_pairs: true, ..NextPiece::default() });
+    let mut series = Series::new(link, window_bytes);
+    let mut next = NextPiece { accepts_pairs: true, ..NextPiece::default() };
     loop {
         let Some(((), took, response)) = series.next(series.room(true)).await else {
             let turn = series.turn();

@@ -199,8 +199,8 @@ impl Feed {
             let age = now.saturating_sub(*at);
             let overdue = age.saturating_sub(3 * REPORT_INTERVAL);
             for replica in replicas {
-                let (silence, identity) =
-                    (replica.silence + age.as_secs_f64(), (replica.id, replica.name.clone()));
+                let silence = replica.silence + age.as_secs_f64();
+                let identity = (replica.id, replica.name.clone());
                 if silence < FORGET.as_secs_f64()
                     && newest.get(&identity).is_none_or(|known| silence < known.silence)
                 {
@@ -231,7 +231,8 @@ mod tests {
 
     #[test]
     fn recent_entries_are_kept_only_while_a_replica_fetches() {
-        let (feed, start) = (Feed::default(), Duration::ZERO);
+        let feed = Feed::default();
+        let start = Duration::ZERO;
         feed.push(&entry(1), || unreachable!("no replica has asked"));
         feed.activate(start);
         (2..=9).for_each(|index| feed.push(&entry(index), || start));

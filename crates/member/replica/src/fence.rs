@@ -97,7 +97,8 @@ pub fn own_fence(host: &impl FenceHost, claim: Claim) -> Result<Option<u64>, Fen
 /// # Errors
 /// The fence is not raised for this replica, or that is unknown.
 pub async fn raise(host: &impl FenceHost, number: u64, members: Vec<u64>) -> Result<(), FenceError> {
-    let ((replica, name, _), action) = (host.identity(), FenceAction::Raise.into());
+    let (replica, name, _) = host.identity();
+    let action = FenceAction::Raise.into();
     let change = ChangeFence { action, number, replica, name, members, ..ChangeFence::default() };
     host.change_fence(change).await?;
     own_fence(host, None)?.map(drop).ok_or(FenceError::Overtaken)
@@ -116,7 +117,8 @@ pub async fn hand_over(host: &impl FenceHost, claim: Claim) -> Result<u64, Fence
     if !planted::is("claim-stored-late") {
         host.store_claim(claim).await.map_err(FenceError::Disk)?;
     }
-    let ((replica, _, peer_urls), action) = (host.identity(), FenceAction::HandOver.into());
+    let (replica, _, peer_urls) = host.identity();
+    let action = FenceAction::HandOver.into();
     let change = ChangeFence { action, number, replica, successor, peer_urls, ..ChangeFence::default() };
     let changed = host.change_fence(change).await;
     if let Some(incarnation) = granted(&host.applied_lineage(), claim) {

@@ -44,7 +44,8 @@ pub async fn run(host: &impl ReplicaHost, upstream: &Upstream) {
 
 /// Follows one source after the other.
 async fn follow(host: &impl ReplicaHost, upstream: &Upstream) {
-    let (mut failures, mut was_slow) = (0, false);
+    let mut failures = 0;
+    let mut was_slow = false;
     loop {
         upstream.turn_to_successor(host).await;
         let (url, before) = (upstream.wanted.borrow().clone(), upstream.position());
@@ -129,7 +130,8 @@ async fn follow_log<'a, H: ReplicaHost>(host: &'a H, upstream: &'a Upstream, url
         let request = Request { position, turn, ..upstream.request(host, Some(Call::Feed(reports))) };
         series.push(needed, upstream.send(host, url, request));
     };
-    let (mut series, mut received) = (Series::new(host, host.window_bytes()), upstream.position());
+    let mut series = Series::new(host, host.window_bytes());
+    let mut received = upstream.position();
     let mut batch = Vec::new();
     loop {
         let Some((needed, took, response)) = series.next(series.room(true)).await else {
@@ -199,7 +201,8 @@ async fn store(host: &impl ReplicaHost, upstream: &Upstream, entries: Vec<Entry>
 
 /// Decodes entries, if they continue the log after `position`.
 pub fn decode_entries(entries: &[Bytes], position: Position) -> Option<Vec<Entry>> {
-    let (mut index, mut term) = (position.index, position.term);
+    let mut index = position.index;
+    let mut term = position.term;
     let next = |bytes: &Bytes| {
         let entry =
             Entry::decode(bytes).ok().filter(|entry| entry.index.0 == index + 1 && entry.term.0 >= term)?;
@@ -277,7 +280,8 @@ async fn catch_up(
 
 /// Requests read indexes from the source. All reads that are waiting share one request.
 async fn forward_reads(host: &impl ReplicaHost, upstream: &Upstream) {
-    let (mut series, mut used) = (Series::new(host, 0), None);
+    let mut series = Series::new(host, 0);
+    let mut used = None;
     loop {
         let due = series.room(true).then(|()| upstream.has_readers.notified());
         if let Some(((), took, result)) = series.next(due).await {
@@ -334,7 +338,8 @@ async fn read(
 
 /// Forwards the waiting commands in their order. After a failure or a change of source, all requests in flight complete before the next one is sent.
 async fn forward_writes(host: &impl ReplicaHost, upstream: &Upstream) {
-    let (mut series, mut used) = (Series::new(host, 0), Err(Error::TimedOut));
+    let mut series = Series::new(host, 0);
+    let mut used = Err(Error::TimedOut);
     loop {
         let room = series.room(series.notes().sum::<usize>() < WRITE_WINDOW);
         let due = async {
@@ -362,7 +367,8 @@ async fn forward_writes(host: &impl ReplicaHost, upstream: &Upstream) {
             continue;
         }
         let (queue, queued_bytes) = &mut *upstream.writers.lock();
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         while let Some((data, _)) = queue.get(count).filter(|_| bytes < BATCH_BYTES) {
             (count, bytes) = (count + 1, bytes + data.len());
         }
@@ -436,7 +442,8 @@ async fn publish_when_late(host: &impl ReplicaHost, upstream: &Upstream) {
 fn publish(host: &impl ReplicaHost, upstream: &Upstream) {
     let is_current = upstream.is_current(host.now());
     let state = upstream.state.lock();
-    let (term, leader) = (state.term, if is_current { state.leader } else { 0 });
+    let term = state.term;
+    let leader = if is_current { state.leader } else { 0 };
     drop(state);
     host.publish(term, leader);
 }

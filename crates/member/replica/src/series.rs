@@ -83,7 +83,9 @@ impl<'a, L: Link, T, F: Future<Output = Result<Response, Error>>> Series<'a, L, 
 
     /// Completes when the next request may be sent. Never completes if `is_wanted` is false, or if the oldest result must be consumed first.
     pub(crate) fn room(&self, is_wanted: bool) -> impl Future<Output = ()> + use<'a, L, T, F> {
-        let (link, most, mut active) = (self.link, self.window.connections(), self.active.subscribe());
+        let link = self.link;
+        let most = self.window.connections();
+        let mut active = self.active.subscribe();
         let due = self.window.gap(self.flights.len()).filter(|_| is_wanted).map(|gap| self.last_sent + gap);
         async move {
             if due.is_none() || active.wait_for(|active| *active < most).await.is_err() {
@@ -164,7 +166,8 @@ pub(crate) struct Turns(Mutex<BTreeMap<u64, (Duration, watch::Sender<Served>)>>)
 impl Turns {
     /// Waits until the request before `turn` is served. If that request was refused, so is this one.
     pub(crate) async fn wait(&self, link: &impl Link, turn: Turn) -> Result<Cursor, Refusal> {
-        let (mut served, previous) = (self.find(turn, link.now()).subscribe(), turn.number.saturating_sub(1));
+        let mut served = self.find(turn, link.now()).subscribe();
+        let previous = turn.number.saturating_sub(1);
         let reached = async {
             let last = served.wait_for(|last| last.as_ref().is_some_and(|(number, _)| *number >= previous));
             last.await.ok()?.clone()

@@ -25,7 +25,8 @@ pub(crate) const CHOICE: &str = "This replica may have newer data than the sourc
 
 /// Responds to a request whose sender has a peer's credentials.
 pub async fn respond(host: &impl Host, request: Request) -> Response {
-    let (turn, mut cursor) = (request.turn, Cursor { position: request.position, ..Cursor::default() });
+    let turn = request.turn;
+    let mut cursor = Cursor { position: request.position, ..Cursor::default() };
     let served = serve(host, request, &mut cursor).await;
     if let Some(turn) = turn.filter(|turn| turn.source != 0) {
         host.feed().turns.end(turn, served.as_ref().map(|_| cursor).map_err(Refusal::clone), host.now());
@@ -39,7 +40,9 @@ pub async fn respond(host: &impl Host, request: Request) -> Response {
 
 /// This process, as a source.
 pub fn describe(host: &impl Host) -> Source {
-    let ((cluster_id, id), (term, leader), lineage) = (host.ids(), host.leadership(), host.lineage());
+    let (cluster_id, id) = host.ids();
+    let (term, leader) = host.leadership();
+    let lineage = host.lineage();
     Source {
         id,
         cluster_id,
@@ -186,7 +189,8 @@ async fn feed(
     cursor: &mut Cursor,
     held_until: Duration,
 ) -> Result<Response, Refusal> {
-    let (feed, position) = (host.feed(), cursor.position);
+    let feed = host.feed();
+    let position = cursor.position;
     let (waits, asked) = request.turn.map_or((false, MAX_BYTES as u64), |turn| (turn.waits, turn.bytes));
     let bytes = asked.saturating_sub(cursor.excess).min(MAX_BYTES as u64) as usize;
     feed.activate(host.now());

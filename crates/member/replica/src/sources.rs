@@ -39,7 +39,8 @@ impl Upstream {
     }
 
     fn learn(&self, host: &impl ReplicaHost) {
-        let (mut members, is_current) = (host.member_urls(), self.is_current(host.now()));
+        let mut members = host.member_urls();
+        let is_current = self.is_current(host.now());
         let successor = host.lineage().fence.into_iter().flat_map(|fence| fence.peer_urls);
         let learned = &mut self.state.lock().learned;
         // The roles come from the member list, since a member that is down cannot report its own.
@@ -71,7 +72,9 @@ pub async fn find_successor(
     urls: &[std::sync::Arc<str>],
     failed: impl Fn(&std::sync::Arc<str>, &Error),
 ) -> std::sync::Arc<str> {
-    let (cluster_id, incarnation, failed) = (host.ids().0, host.lineage().incarnation, &failed);
+    let cluster_id = host.ids().0;
+    let incarnation = host.lineage().incarnation;
+    let failed = &failed;
     let mut searches = Vec::new();
     for url in urls {
         searches.push(Box::pin(async move {
@@ -103,7 +106,8 @@ pub(crate) async fn prefer(host: &impl ReplicaHost, upstream: &Upstream) {
     loop {
         host.sleep(REPORT_INTERVAL).await;
         upstream.learn(host);
-        let (urls, now) = (upstream.urls(), host.now());
+        let urls = upstream.urls();
+        let now = host.now();
         let is_due = queried.as_ref().is_none_or(|(at, known)| now >= *at + QUERY_INTERVAL || *known != urls);
         // A replica that is behind keeps its source, since another source may lack the entries that it needs.
         let Some(used) = upstream.source_url().filter(|_| is_due && upstream.is_current(now)) else {
@@ -114,10 +118,13 @@ pub(crate) async fn prefer(host: &impl ReplicaHost, upstream: &Upstream) {
             queries.push(host.send(url, upstream.request(host, None), SHORTEST_LIMIT));
         }
         let responses = join_all(queries).await;
-        let ((cluster_id, id), incarnation, own) = (host.ids(), host.lineage().incarnation, host.peer_urls());
+        let (cluster_id, id) = host.ids();
+        let incarnation = host.lineage().incarnation;
+        let own = host.peer_urls();
         let mut state = upstream.state.lock();
         state.learned.other_replicas.retain(|source, _| urls.iter().any(|url| **url == **source));
-        let (mut better, mut ranks_higher) = (None, true);
+        let mut better = None;
+        let mut ranks_higher = true;
         for (url, response) in urls.iter().zip(responses) {
             ranks_higher &= *url != used;
             let Ok(Response { source, mut followers, refusal: None, .. }) = response else { continue };
@@ -160,7 +167,8 @@ mod tests {
             ("ra", ["abc", "r", "abc"], "rabc"),
             ("ax", ["xy", "xy", "xy"], "axy"),
         ] {
-            let (named, mut learned) = (urls(named), LearnedPeers::default());
+            let named = urls(named);
+            let mut learned = LearnedPeers::default();
             for members in history {
                 learned.members = urls(members);
                 for url in &named {

@@ -170,7 +170,8 @@ impl Upstream {
 
     /// The last failure of each source that has one, as sentences without a full stop.
     pub fn problems(&self) -> Vec<String> {
-        let (urls, state) = (self.urls(), self.state.lock());
+        let urls = self.urls();
+        let state = self.state.lock();
         urls.iter().filter_map(|url| Some(format!("{url} {}", state.problems.get(url)?))).collect()
     }
 
@@ -186,9 +187,11 @@ impl Upstream {
 
     /// The status reports of this replica, and then of those that follow it.
     pub fn reports(&self, host: &impl ReplicaHost) -> Vec<Replica> {
-        let (now, id) = (host.now(), host.ids().1);
+        let now = host.now();
+        let id = host.ids().1;
         let source_id = self.state.lock().source.as_ref().map_or(0, |source| source.id);
-        let (lag, is_current) = (self.lag(now).as_secs_f64(), self.is_current(now));
+        let lag = self.lag(now).as_secs_f64();
+        let is_current = self.is_current(now);
         let own = Replica { id, source_id, applied_index: host.applied(), lag, is_current, ..host.details() };
         [own]
             .into_iter()
@@ -275,7 +278,8 @@ impl Upstream {
         url: &Url,
         request: Request,
     ) -> Result<Response, Error> {
-        let (mut wanted, mut attached) = (self.wanted.subscribe(), self.attached.subscribe());
+        let mut wanted = self.wanted.subscribe();
+        let mut attached = self.attached.subscribe();
         let is_feed = matches!(request.call, Some(Call::Feed(_)));
         let has_commands = matches!(request.call, Some(Call::Propose(_)));
         let limit = self.state.lock().limit;

@@ -176,7 +176,8 @@ mod tests {
                 window.receive(Duration::from_millis(40), 0, Remains, 0);
                 assert_eq!(window.connections(), 1, "nothing is known about the link");
                 for _ in 0..10 {
-                    let (used, size) = (window.connections(), window.bytes().max(entry));
+                    let used = window.connections();
+                    let size = window.bytes().max(entry);
                     let took = Duration::from_secs_f64(0.04 + (8 * used * size) as f64 / (mbit * 1e6));
                     window.receive(took, size, Remains, used - 1);
                     assert_eq!(window.connections(), expected, "{mbit} Mbit/s, entries of {entry} bytes");

@@ -75,8 +75,11 @@ impl Authors {
     /// Records that `writer` revoked a lease, and got `revision` in the response. If the lease had no keys, another client has created that revision. So the record counts only if `lease_ends` has the same lease at that revision.
     pub fn revoked(&self, revision: i64, lease: i64, writer: Writer<'_>) {
         let cut = |name: &[u8]| name.len().min(NAME_BYTES);
-        let (user, agent) = (writer.user.as_bytes(), writer.user_agent);
-        let (user, agent, address) = (&user[..cut(user)], &agent[..cut(agent)], writer.address);
+        let user = writer.user.as_bytes();
+        let agent = writer.user_agent;
+        let user = &user[..cut(user)];
+        let agent = &agent[..cut(agent)];
+        let address = writer.address;
         let bits = match address {
             Some(IpAddr::V4(address)) => address.to_bits().into(),
             Some(IpAddr::V6(address)) => address.to_bits(),

@@ -42,7 +42,8 @@ pub fn unsafe_keys(config: &Config) -> BTreeSet<String> {
 
 /// How the member's own peer port would classify the member's certificate: as a peer's, as a client's, or as no proof at all.
 pub(crate) fn own(member: &Member) -> Certificate {
-    let (config, cluster) = (member.config(), member.cluster());
+    let config = member.config();
+    let cluster = member.cluster();
     let is_secure = |url: &String| url.starts_with("https:") || url.starts_with("unixs:");
     let is_presented = cluster.members.values().flat_map(|one| &one.peer_urls).all(is_secure);
     let port = config.certificates.iter().find(|(port, _)| is_presented && *port == "peer");
@@ -55,8 +56,10 @@ pub(crate) fn own(member: &Member) -> Certificate {
 
 /// Reports the expiry times and the failures of the certificates, as of the last reload.
 pub fn certificates(member: &Member) -> Certificates {
-    let (config, now) = (member.config(), backup::unix_time());
-    let (mut times, mut failures) = (BTreeMap::new(), BTreeSet::new());
+    let config = member.config();
+    let now = backup::unix_time();
+    let mut times = BTreeMap::new();
+    let mut failures = BTreeSet::new();
     for (port, server) in &config.certificates {
         let client = (*port == "peer").then_some(&config.peer_tls);
         failures.extend(server.failures().into_iter().chain(client.and_then(tls::Client::failure)));

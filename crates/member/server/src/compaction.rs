@@ -45,7 +45,8 @@ impl Compaction {
 /// Removes compacted rows until `stop` is set.
 pub(crate) fn run(member: &Member, stop: &AtomicBool) -> Result<(), Failure> {
     let _giving_way = member.backend().give_way();
-    let (mut compactor, pause) = (Compactor::default(), member.config().compaction_sleep);
+    let mut compactor = Compactor::default();
+    let pause = member.config().compaction_sleep;
     while !stop.load(Ordering::Acquire) {
         match compactor.step(member)? {
             NextStep::AfterThrottle if !backend::pace::is_giving_way() => {}

@@ -152,7 +152,8 @@ impl LocalMember for Member {
     }
 
     fn measure(&self, measurement: Measurement<'_>) {
-        let (metrics, millis) = (self.metrics(), |time: Duration| time.as_secs_f64() * 1e3);
+        let metrics = self.metrics();
+        let millis = |time: Duration| time.as_secs_f64() * 1e3;
         match measurement {
             Measurement::LearnerPromoted => metrics.learners_promoted.inc(),
             Measurement::PromotionFailed(error) => {
@@ -253,7 +254,8 @@ impl PeerPrograms for Member {
 
 impl CorruptionHost for Member {
     async fn hash_kv(&self, revision: i64) -> Result<HashKv, ReadError> {
-        let (store, began) = (self.store().clone(), Instant::now());
+        let store = self.store().clone();
+        let began = Instant::now();
         // Another member waits for this hash, with a timeout of a few seconds, so the throttling stops after one second.
         let pace = self.backend().pace().hurry_after(Duration::from_secs(1));
         let long_values = controllers::corruption::long_values(self);

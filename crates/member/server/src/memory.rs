@@ -53,7 +53,8 @@ pub(crate) fn raft_limits(config: &Config, limits: raft::Limits) -> raft::Limits
 
 /// Lowers the engine's limits to fit their shares of the memory limit.
 pub(crate) fn engine_settings(config: &Config) -> engine::Settings {
-    let (shares, most) = (shares(config), engine::Settings::default());
+    let shares = shares(config);
+    let most = engine::Settings::default();
     engine::Settings {
         mailbox_bytes: most.mailbox_bytes.min(shares.events),
         inbox_bytes: most.inbox_bytes.min(4 * shares.log),
@@ -65,7 +66,8 @@ pub(crate) fn engine_settings(config: &Config) -> engine::Settings {
 pub fn anonymous_bytes() -> Option<usize> {
     let pages = read(Path::new("/proc/self/statm"))?;
     let mut pages = pages.split(' ').skip(1).map(|pages| pages.parse::<usize>().ok());
-    let (resident, of_files) = (pages.next()??, pages.next()??);
+    let resident = pages.next()??;
+    let of_files = pages.next()??;
     Some(resident.saturating_sub(of_files) * rustix::param::page_size())
 }
 

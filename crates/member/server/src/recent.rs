@@ -101,7 +101,8 @@ mod tests {
             ([(450, 10), (50, 30)], false, 30),
             ([(100, 300), (500, 1)], false, 1),
         ] {
-            let (recent, now) = (Recent::default(), Duration::ZERO);
+            let recent = Recent::default();
+            let now = Duration::ZERO;
             for (count, millis) in runs {
                 (0..count).for_each(|_| recent.syncs.record(now, Duration::from_millis(millis)));
             }
@@ -119,7 +120,8 @@ mod tests {
 
     #[test]
     fn more_elections_than_in_a_rolling_restart_are_a_problem_for_an_hour() {
-        let (recent, now) = (Recent::default(), Duration::ZERO);
+        let recent = Recent::default();
+        let now = Duration::ZERO;
         for changes in 1..=7 {
             recent.elections.record(now, ());
             let found = recent.repeated_elections(3, now);

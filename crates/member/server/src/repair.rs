@@ -75,7 +75,8 @@ impl RepairFiles for Config {
 
     fn set_aside(&self, repair: &LastRepair) -> io::Result<()> {
         warn_of_decompression(self, Footprint::read(&self.backend_path()).unwrap_or_default());
-        let (dir, why) = (self.dir(), replacement(repair));
+        let dir = self.dir();
+        let why = replacement(repair);
         dir.recover()?;
         dir.create()?;
         let Kept { member, wal } = match dir.kept(&why) {
@@ -124,7 +125,8 @@ pub(crate) fn move_record(config: &Config) {
 fn how_to_undo(dir: &DataDir, repair: &LastRepair) -> String {
     let Kept { member, wal } = dir.kept(&replacement(repair));
     let log = wal.map(|kept| {
-        let (wal, kept) = (dir.wal().display(), kept.display());
+        let wal = dir.wal().display();
+        let kept = kept.display();
         format!("replace the files in {wal} with those in {kept}, remove that directory, ")
     });
     format!("{}replace {} with {}", log.unwrap_or_default(), dir.member().display(), member.display())
@@ -181,7 +183,8 @@ pub async fn rejoin(
             apply::to_json(&Condition { process, is_damaged: true })
         }));
     }
-    let (dir, peers) = (config.dir(), PeerClient::of(config));
+    let dir = config.dir();
+    let peers = PeerClient::of(config);
     let record = config.read_record();
     let is_empty =
         crate::start::contents(&dir).is_ok_and(|found| matches!(found.data, Data::None | Data::Unused));
@@ -287,8 +290,8 @@ mod tests {
         let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/repair-5b93d97e");
         for (name, stays) in [("idle", false), ("leaving", true), ("joining", true), ("done", false)] {
             let directory = tempfile::tempdir().unwrap();
-            let (config, beside) =
-                (Config::new(directory.path().to_owned()), directory.path().join("repair.json"));
+            let config = Config::new(directory.path().to_owned());
+            let beside = directory.path().join("repair.json");
             let old = std::fs::read(fixtures.join(name).join("repair.json")).unwrap();
             config.dir().create().unwrap();
             std::fs::write(&beside, &old).unwrap();

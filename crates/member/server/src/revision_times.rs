@@ -54,7 +54,8 @@ impl TimeIndexFile {
 /// Loads the samples that were saved before the restart. Call it before any entry is applied. `last` is the index of the last entry in the log.
 pub(crate) fn resume(member: &Member, last: u64) {
     member.time_index().fall_behind();
-    let (dir, journal) = (member.config().dir(), Journal::new(member.cluster_id(), member.id()));
+    let dir = member.config().dir();
+    let journal = Journal::new(member.cluster_id(), member.id());
     if let Some(bytes) = or_warn(dir.read_revision_times())
         && !journal.restore(member.time_index(), &bytes, last)
     {
@@ -130,7 +131,9 @@ pub(crate) struct Ticker {
 
 impl Ticker {
     pub(crate) fn tick(&mut self, member: &Member) {
-        let (raft, time_index, now) = (member.raft(), member.time_index(), unix_time());
+        let raft = member.raft();
+        let time_index = member.time_index();
+        let now = unix_time();
         if raft.leader() == 0 {
             time_index.fall_behind();
         }

@@ -123,11 +123,14 @@ impl Server {
             "opened data directory"
         );
         shared.store.set_record_cache(crate::memory::shares(&config).records);
-        let (forced, applied) = (config.duties.force_new_cluster, machine.applied().0);
-        let (shards, settings) = (config.shards, crate::memory::engine_settings(&config));
+        let forced = config.duties.force_new_cluster;
+        let applied = machine.applied().0;
+        let shards = config.shards;
+        let settings = crate::memory::engine_settings(&config);
         let (engine, last, follower, unapplied) = match ordering {
             bootstrap::Ordering::Raft(node) => {
-                let (last, node) = (node.raft().status().last.0, *node);
+                let last = node.raft().status().last.0;
+                let node = *node;
                 let engine =
                     engine::Parts { id, cluster_id, backend, machine, shared, node, shards, settings };
                 (Engine::new(engine), last, None, Vec::new())
@@ -201,17 +204,21 @@ impl Server {
         server.apply = Some(server.spawn("apply", move || engine::run_apply_thread(&*host)));
         if let Some(backups) = member.config().backup.clone() {
             wal.keep(backups.log_bytes);
-            let (host, reader) = (shared(), wal.reader());
+            let host = shared();
+            let reader = wal.reader();
             server.backup = Some(server.spawn("backups", move || -> Result<(), Error> {
                 scheduled::run(&host, &reader, &backups);
                 Ok(())
             }));
         }
         if !member.config().scrub_interval.is_zero() {
-            let (host, reader, (stop, stopped)) = (shared(), wal.reader(), std::sync::mpsc::channel());
+            let host = shared();
+            let reader = wal.reader();
+            let (stop, stopped) = std::sync::mpsc::channel();
             server.scrub = Some((stop, server.spawn("scrub", move || scrub(&host, reader, &stopped))));
         }
-        let (host, reader) = (shared(), wal.reader());
+        let host = shared();
+        let reader = wal.reader();
         server.log_reader = Some(server.spawn("log-reader", move || read_log(&host, &reader)));
         let host = shared();
         server.wal = Some(server.spawn("wal", move || LogWriter::new(wal).run(&*host)));
@@ -245,11 +252,13 @@ impl Server {
     /// Starts the runtime threads, each when [`Member::threads`] needs it. On each of them `serve(shard)` returns the future that accepts
     /// and serves connections. All threads run until all of these futures have ended.
     pub fn serve(&mut self, serve: impl Fn(usize) -> Serving + Send + Sync + 'static) -> std::io::Result<()> {
-        let (member, failures) = (Arc::clone(&self.member), self.failures.clone());
+        let member = Arc::clone(&self.member);
+        let failures = self.failures.clone();
         if crate::test_settings::shuffles() {
             member.threads().shuffle();
         }
-        let (revision, serving) = (member.store().current_revision(), watch::Sender::new(()));
+        let revision = member.store().current_revision();
+        let serving = watch::Sender::new(());
         let polling = RwLock::default();
         let shards = Shards { member, failures, serve: Box::new(serve), revision, serving, polling };
         self.shards = Some(Arc::new(shards).start(0)?);
@@ -332,7 +341,8 @@ struct Shards {
 
 impl Shards {
     fn start(self: Arc<Self>, number: usize) -> std::io::Result<JoinHandle<()>> {
-        let (serving, (hand_over, runtime)) = (self.serving.subscribe(), oneshot::channel::<Runtime>());
+        let serving = self.serving.subscribe();
+        let (hand_over, runtime) = oneshot::channel::<Runtime>();
         let thread = spawn_essential(
             self.failures.clone(),
             &format!("shard-{number}"),
@@ -361,7 +371,8 @@ impl Shards {
 
     /// Returns only if the shard's task has panicked.
     async fn run_shard(&self, number: usize) {
-        let (threads, first_request) = (self.member.threads(), RequestId::first(random(), self.member.id()));
+        let threads = self.member.threads();
+        let first_request = RequestId::first(random(), self.member.id());
         let task =
             Shard::serve(Shard::install(Arc::clone(&self.member), number, first_request, self.revision));
         threads.enter(number);

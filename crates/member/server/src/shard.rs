@@ -81,7 +81,8 @@ impl Shard {
         // Holds at most one `yield_now`, which completes once all ready tasks and sockets of this thread have been served. That begins the shard's next *turn*, in which it continues with work that it has deferred.
         let mut turn = FuturesUnordered::new();
         let mut burst = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
-        let (mut round, mut round_at) = (std::pin::pin!(tokio::time::sleep(Duration::ZERO)), None);
+        let mut round = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
+        let mut round_at = None;
         std::future::poll_fn(|context| {
             let shard = shard.lock();
             // The sweep timer is not polled while the shard is idle, so the thread sleeps until a request or a stream wakes this task.
@@ -166,14 +167,16 @@ impl Shard {
 
     /// Whether the user of a stream may read the keys of all its watchers. If the check needs several steps, this returns false, and `waker` is woken when the check is done.
     fn may_send(&self, stream: StreamId, waker: &Waker) -> bool {
-        let (auth, mut rights) = (self.member.auth(), self.watch_rights.borrow_mut());
+        let auth = self.member.auth();
+        let mut rights = self.watch_rights.borrow_mut();
         let revision = || self.member.store().current_revision();
         rights.is_settled(auth) || self.hub(|hub| rights.may_send(auth, hub, stream, revision(), waker))
     }
 
     /// After a change of users or roles, rechecks the next part of this shard's watchers, and cancels those that have lost their permission.
     fn end_revoked_watches(&self) {
-        let (auth, mut rights) = (self.member.auth(), self.watch_rights.borrow_mut());
+        let auth = self.member.auth();
+        let mut rights = self.watch_rights.borrow_mut();
         if rights.has_more() {
             self.hub(|hub| rights.continue_round(auth, hub, self.member.store().current_revision()));
         }

@@ -53,7 +53,8 @@ mod tests {
 
     #[test]
     fn a_burst_of_reads_starts_no_further_threads() {
-        let (spawn, (done, threads)) = (super::disk_reads(32), channel());
+        let spawn = super::disk_reads(32);
+        let (done, threads) = channel();
         for done in std::iter::repeat_n(done, 2_000) {
             spawn(Box::new(move || {
                 std::thread::yield_now();

@@ -112,7 +112,8 @@ impl<'a> Search<'a> {
         };
         match (log, member) {
             (Ok(log), _) => {
-                let (last, committed) = ((Term(log.last_term), Index(log.last_index)), Index(log.committed));
+                let last = (Term(log.last_term), Index(log.last_index));
+                let committed = Index(log.committed);
                 let (name, advice) = match log.replica_url.as_str() {
                     "" => (format!("member {}", log.name), force),
                     url => (format!("replica {}", log.name), promote(url)),

@@ -84,7 +84,8 @@ fn no_input_is_left_unhandled_and_no_response_is_lost() {
                     let proposal = Proposal { id: id.0, kind: raft::EntryKind::Normal, data, only_in: None };
                     member.inbox().submit(&mut vec![proposal], Some(ReadId(id.0))).unwrap();
                     member.drive();
-                    let (mut answered, mut confirmed) = (None, None);
+                    let mut answered = None;
+                    let mut confirmed = None;
                     read_mail(member, shard, |mail| {
                         for (of, answer) in mail.results.drain(..) {
                             assert_eq!((of, answered), (id, None), "one answer to each request");
@@ -114,7 +115,8 @@ fn a_panic_in_raft_ends_the_member_although_optional_work_catches_it() {
     let server = Server::start(config(directory.path(), 1), failures).unwrap();
     let member = server.member();
     // Another thread may be the one that runs the call.
-    let (caller, began) = (thread::current().id(), Instant::now());
+    let caller = thread::current().id();
+    let began = Instant::now();
     let duty = || {
         member.inbox().call(move |_| assert_ne!(thread::current().id(), caller));
         member.drive();

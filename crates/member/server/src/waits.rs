@@ -8,7 +8,8 @@ use crate::member::Member;
 /// One problem for each [task that keeps failing](controllers::waits), each recent panic, and each condition that blocks the peer or backup thread. Each message ends with the operator's next step.
 pub fn waits(member: &Member) -> Vec<Problem> {
     let mut waits = controllers::waits::current(member);
-    let (cluster, unregistered) = (member.cluster(), member.scheduled_backups.status().unregistered);
+    let cluster = member.cluster();
+    let unregistered = member.scheduled_backups.status().unregistered;
     for other in cluster.members.values().filter(|other| member.peers().active_since(other.id).is_some()) {
         let apply::Member { id, name, peer_urls, .. } = other;
         if let Some(error) = member.peers().dial_failure(*id) {

@@ -73,7 +73,8 @@ fn start(directory: &Path, image: &Image) -> Result<State, String> {
 }
 
 fn read(member: &Member) -> Option<State> {
-    let (keys, tables) = (member.store().hash_kv(0).ok()?, member.backend().hash_tables().ok()?);
+    let keys = member.store().hash_kv(0).ok()?;
+    let tables = member.backend().hash_tables().ok()?;
     Some(State { keys, tables, term: member.raft().term() })
 }
 
@@ -94,7 +95,8 @@ impl Subject {
 
     /// Returns whether the member refuses.
     fn flip(&self, file: usize, byte: usize, bit: u8) -> bool {
-        let (directory, mut image) = (tempfile::tempdir().unwrap(), self.image.clone());
+        let directory = tempfile::tempdir().unwrap();
+        let mut image = self.image.clone();
         image[file][byte] ^= 1 << bit;
         let case = format!("bit {bit} of byte {byte} of {}", FILES[file]);
         let result = start(directory.path(), &image);
@@ -113,7 +115,8 @@ fn a_flipped_bit_leaves_the_complete_state_or_a_refusal_that_names_the_file() {
     let mut refused = [0; 2];
     let sample = testkit::seeds::each(0..240, |seed| {
         let mut random = Random::new(seed);
-        let (subject, file) = (&subjects[random.below(2_usize)], usize::from(random.one_in(4)));
+        let subject = &subjects[random.below(2_usize)];
+        let file = usize::from(random.one_in(4));
         let byte = random.below(subject.image[file].len());
         // The first bytes of a page say how many rows it has, and where they are.
         let byte = if file == STORE && random.one_in(2) { byte / 4096 * 4096 + byte % 16 } else { byte };

@@ -117,7 +117,9 @@ fn a_follower_that_stops_declines_the_leadership() {
     let directory = tempfile::tempdir().unwrap();
     let members = start_cluster(directory.path(), &["a", "b", "c"]);
     let at = leader(&members);
-    let (leading, stopping, other) = (&members[at], &members[(at + 1) % 3], &members[(at + 2) % 3]);
+    let leading = &members[at];
+    let stopping = &members[(at + 1) % 3];
+    let other = &members[(at + 2) % 3];
     let term = leading.member().raft().term();
     stopping.run(|member| async move { controllers::leadership::hand_over(&*member).await });
     stopping.put("k", "v").unwrap();
@@ -151,7 +153,8 @@ fn a_proposal_bound_to_an_earlier_term_is_refused() {
     let members = start_cluster(directory.path(), &["a", "b", "c"]);
     let version = |running: &RunningMember| running.member().cluster().version.clone();
     let at = leader(&members);
-    let (term, next) = (members[at].member().raft().term(), members[(at + 1) % 3].id());
+    let term = members[at].member().raft().term();
+    let next = members[(at + 1) % 3].id();
     wait_until("another one leads", || {
         controllers::leadership::start_transfer(&**members[leader(&members)].member(), next);
         members[at].member().raft().leader() == next
@@ -176,7 +179,8 @@ fn leadership_is_transferred_to_the_given_member() {
     let directory = tempfile::tempdir().unwrap();
     let members = start_cluster(directory.path(), &["a", "b", "c"]);
     for running in &members {
-        let (at, to) = (leader(&members), running.id());
+        let at = leader(&members);
+        let to = running.id();
         if members[at].id() == to {
             continue;
         }
@@ -268,7 +272,8 @@ fn a_member_behind_the_log_gets_one_snapshot() {
     wait_until("it takes the state in", installing);
     let bodies = std::fs::read_dir(back.member().config().snapshot_dir()).unwrap();
     assert_eq!(bodies.count(), 0, "it writes the data once");
-    let (term, mut answers) = (back.member().raft().term(), 0);
+    let term = back.member().raft().term();
+    let mut answers = 0;
     while installing() {
         let read = crate::support::find(back.member(), "before");
         let list_files = back.member().raft_status();
@@ -416,12 +421,14 @@ fn a_removed_member_leaves_one_line_of_metrics() {
         raft_read_timeout: Duration::from_secs(1),
         ..without_strict_check(config)
     });
-    let (gone, own) = (members.pop().unwrap(), &members[0]);
+    let gone = members.pop().unwrap();
+    let own = &members[0];
     let lines = |id: u64, name: &str| {
         let text = String::from_utf8(server::scrape(own.member(), &[], Default::default())).unwrap();
         text.lines().filter(|line| line.contains(&format!("\"{id:x}\"")) && line.contains(name)).count()
     };
-    let (id, other) = (gone.id(), members[1].id());
+    let id = gone.id();
+    let other = members[1].id();
     wait_until("both are probed", || lines(id, "round_trip") > 0 && lines(other, "round_trip") > 0);
     wait_until("it is removed", || {
         // An election may interrupt it.
@@ -449,7 +456,8 @@ fn concurrent_membership_changes_all_get_responses() {
         let asked: Vec<_> = followers
             .iter()
             .map(|running| {
-                let (id, url) = (running.id(), running.setup.url.clone());
+                let id = running.id();
+                let url = running.setup.url.clone();
                 running.spawn(move |member| async move {
                     membership::update(&*member, id, &[url]).await.map(|_| ())
                 })
@@ -529,7 +537,9 @@ fn a_checkpoint_keeps_a_restart_from_extending_a_lease() {
         answer.ttl
     };
     // A new leader adds an election timeout, and the test itself lasts a while.
-    let (kept, renewed, between) = (left(KEPT), left(RENEWED), TTL - PASSED / 2);
+    let kept = left(KEPT);
+    let renewed = left(RENEWED);
+    let between = TTL - PASSED / 2;
     assert!((1..between).contains(&kept), "{kept} s left of a lease of which {PASSED} s had passed");
     assert!(renewed > between, "{renewed} s left of a lease that was renewed");
     running.stop();

@@ -273,7 +273,8 @@ fn a_lone_member_whose_database_was_deleted_still_makes_a_backup() {
     let running = start_cluster_with(directory.path(), &["a"], quiet).remove(0);
     std::fs::remove_file(running.member().config().backend_path()).unwrap();
     running.put("key", "rescued").unwrap();
-    let (mut pieces, mut bytes) = (server::start_save(running.member()).unwrap(), Vec::new());
+    let mut pieces = server::start_save(running.member()).unwrap();
+    let mut bytes = Vec::new();
     while let Some(piece) = pieces.blocking_recv() {
         bytes.extend(piece.unwrap().bytes);
     }
@@ -303,7 +304,8 @@ fn a_forced_new_cluster_ends_the_alarm_of_member_0() {
 fn a_disarmed_alarm_returns_until_the_data_are_correct() {
     let directory = tempfile::tempdir().unwrap();
     let setups = stopped_cluster(directory.path());
-    let (store, copy) = (setups[2].config(&[]).backend_path(), directory.path().join("copy"));
+    let store = setups[2].config(&[]).backend_path();
+    let copy = directory.path().join("copy");
     change_store(&setups[2], |_| {});
     std::fs::copy(&store, &copy).unwrap();
     change_store(&setups[2], lose_newest_row);

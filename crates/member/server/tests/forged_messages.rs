@@ -92,7 +92,8 @@ fn a_report_is_given_only_by_the_member_that_the_request_names() {
     let directory = tempfile::tempdir().unwrap();
     let running = start_cluster(directory.path(), &["a"]).remove(0);
     running.member().reports.register(|_, _| Some(b"report".to_vec()));
-    let (cluster, id) = (running.member().cluster_id(), running.id());
+    let cluster = running.member().cluster_id();
+    let id = running.id();
     for (cluster, id, expected) in [(cluster, id, 200), (cluster, id ^ 1, 412), (cluster ^ 1, id, 412)] {
         let mut request = client::post("/members/report", "application/protobuf", "");
         for (name, value) in [("x-etcd-cluster-id", cluster), ("x-cairn-member-id", id)] {

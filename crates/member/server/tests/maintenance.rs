@@ -40,7 +40,9 @@ where
     let (done, finished) = std::sync::mpsc::channel();
     server
         .serve(move |_| {
-            let (work, done, member) = (work.clone(), done.clone(), Arc::clone(&member));
+            let work = work.clone();
+            let done = done.clone();
+            let member = Arc::clone(&member);
             Box::pin(async move {
                 member.ready().await;
                 work(member).await;
@@ -58,13 +60,15 @@ where
 }
 
 async fn put(member: &Member, number: usize) {
-    let (key, value) = (format!("k{number:05}").into(), vec![b'v'; 1_000].into());
+    let key = format!("k{number:05}").into();
+    let value = vec![b'v'; 1_000].into();
     member.propose(PutRequest { key, value, ..PutRequest::default() }).await.unwrap().unwrap();
 }
 
 /// Reads a whole backup: the database, and the version.
 async fn read_backup(mut backup: SavedPieces) -> (Vec<u8>, String) {
-    let (mut database, mut digest) = (Vec::new(), Digest::default());
+    let mut database = Vec::new();
+    let mut digest = Digest::default();
     let mut expected = None;
     while let Some(piece) = backup.recv().await {
         let Piece { bytes, remaining, version } = piece.unwrap();
@@ -206,7 +210,8 @@ fn a_compaction_shrinks_the_file() {
             member.backend().flush_all().unwrap();
             let full = member.backend().size();
             assert!(full >= PUT as u64, "{full}");
-            let (key, range_end) = ("0/".into(), "00".into());
+            let key = "0/".into();
+            let range_end = "00".into();
             let half = DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() };
             member.propose(half).await.unwrap().unwrap();
             let last = PutRequest { key: "last".into(), ..PutRequest::default() };
@@ -257,7 +262,8 @@ fn the_file_shrinks_below_the_quota_once_the_data_do() {
             member.backend().flush_all().unwrap();
             let fires = || member.backend().size() * 100 > QUOTA * 95;
             assert!(fires(), "{}", member.backend().size());
-            let (key, range_end) = ("0".into(), deleted_fifths.to_string().into());
+            let key = "0".into();
+            let range_end = deleted_fifths.to_string().into();
             let deletion = DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() };
             let revision = member.propose(deletion).await.unwrap().unwrap().revision;
             member.propose(CompactionRequest { revision, physical: false }).await.unwrap().unwrap();

@@ -35,7 +35,8 @@ where
     let (done, finished) = std::sync::mpsc::channel();
     server
         .serve(move |shard| {
-            let (work, done) = (work(Arc::clone(&member), shard), done.clone());
+            let work = work(Arc::clone(&member), shard);
+            let done = done.clone();
             let member = Arc::clone(&member);
             Box::pin(async move {
                 // A mailbox for each thread, as for clients.
@@ -78,7 +79,8 @@ fn a_linearizable_read_sees_all_that_was_acknowledged_before_it() {
         let acknowledged = Arc::clone(&acknowledged);
         async move {
             let tasks = (0..TASKS).map(|task| {
-                let (member, acknowledged) = (Arc::clone(&member), Arc::clone(&acknowledged));
+                let member = Arc::clone(&member);
+                let acknowledged = Arc::clone(&acknowledged);
                 tokio::spawn(async move {
                     let own = shard * TASKS + task;
                     for round in 1..=ROUNDS {
@@ -108,7 +110,8 @@ fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let from = entry.path();
+        let to = to.join(entry.file_name());
         if from.is_dir() {
             copy(&from, &to);
         } else {
@@ -329,7 +332,8 @@ fn an_entry_of_a_later_version_stops_the_member_and_is_kept() {
     let odd = {
         let (mut log, recovered) =
             wal::Wal::open(Arc::new(wal::RealDisk), &settings.wal_dir(), raft::Index(0)).unwrap();
-        let (term, index) = (recovered.hard_state.term, log.last_index().next());
+        let term = recovered.hard_state.term;
+        let index = log.last_index().next();
         let data = Arc::from(*b"?");
         log.append(None, &[raft::Entry { term, index, kind: raft::EntryKind::Unknown(9), data }]).unwrap();
         log.sync().unwrap();

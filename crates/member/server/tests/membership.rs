@@ -272,9 +272,11 @@ fn a_forwarded_promotion_and_a_transfer_last_until_the_request_timeout() {
     let directory = tempfile::tempdir().unwrap();
     let members = start_cluster(directory.path(), &["a", "b"]);
     let at = leader(&members);
-    let (leading, following) = (&members[at], &members[1 - at]);
+    let leading = &members[at];
+    let following = &members[1 - at];
     wait_until("it knows the leader", || following.member().raft().leader() == leading.id());
-    let (timeout, retry) = (leading.member().config().request_timeout(), Duration::from_millis(50));
+    let timeout = leading.member().config().request_timeout();
+    let retry = Duration::from_millis(50);
 
     let host = Staged { cluster: following.member().cluster(), ..Staged::new(following, "") };
     assert_eq!(at_once(membership::promote(&host, 9, None)), Err(Error::Timeout.into()));
@@ -321,7 +323,8 @@ fn a_member_does_not_join_a_cluster_whose_version_is_unknown() {
 /// Asks a member to admit the machine at `url`. Returns the status and the text of the response.
 fn ask_to_join(asked: &RunningMember, url: &str, signing: Signing) -> (StatusCode, String) {
     let body = format!(r#"{{"name":"new","peerURLs":["{url}"]}}"#);
-    let (request, to) = (client::post("/members/join", "application/json", body), asked.setup.url.clone());
+    let request = client::post("/members/join", "application/json", body);
+    let to = asked.setup.url.clone();
     let response =
         asked.run(move |member| async move { member.send(&to, request, signing, TIMEOUT).await.unwrap() });
     (response.status(), String::from_utf8_lossy(response.body()).into_owned())
@@ -338,7 +341,8 @@ fn without_auto_replace_the_leader_admits_only_a_machine_that_was_added() {
     let directory = tempfile::tempdir().unwrap();
     let settings = |config| with_duties(config, |duties| duties.strict_reconfig_check = false);
     let mut members = start_cluster_with(directory.path(), &["a", "b"], settings);
-    let (leading, following) = (members.remove(leader(&members)), members.remove(0));
+    let leading = members.remove(leader(&members));
+    let following = members.remove(0);
     let (new, _listener) = MemberSetup::new(directory.path(), "new");
     // URLs are compared in their normal form.
     let ask = |asked| ask_to_join(asked, &new.url.replace("http", "HTTP"), Signing::Signed);

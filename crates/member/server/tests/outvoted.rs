@@ -80,7 +80,9 @@ fn an_alarm_alone_stops_no_reads() {
         members.iter().all(|one| consistency_status(&**one.member()).is_confirmed)
     });
     let hashes = || named.member().metrics().hash_rev.get_sample_count();
-    let (before, action, alarm) = (hashes(), AlarmAction::Activate.into(), AlarmType::Corrupt.into());
+    let before = hashes();
+    let action = AlarmAction::Activate.into();
+    let alarm = AlarmType::Corrupt.into();
     let request = AlarmRequest { member_id: named.id(), action, alarm };
     named.run(move |member| async move { member.propose(request).await.unwrap().map(drop).unwrap() });
     wait_until("the member compares itself", || hashes() > before);

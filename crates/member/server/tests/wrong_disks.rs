@@ -78,7 +78,8 @@ fn an_image_from_the_time_of_a_single_voter_stops_whatever_its_term() {
             ready(&alone);
             stop_all(alone.into());
         }
-        let (other, outdated) = (restart(&b), restart(&a));
+        let other = restart(&b);
+        let outdated = restart(&a);
         expect_damage(outdated, "the directory is an old image");
         other.stop();
         let error = refusal(&a);
@@ -113,7 +114,8 @@ fn the_disk_of_an_earlier_cluster_stops_only_its_own_member() {
         stop_all(members);
 
         replace_directory(&setups[0], &image);
-        let (foreign, b) = (restart(&setups[0]), restart(&setups[1]));
+        let foreign = restart(&setups[0]);
+        let b = restart(&setups[1]);
         wait_until("both say why they elect no leader", || {
             [&foreign, &b].iter().all(|running| server::withheld_vote_reason(running.member()).is_some())
         });
@@ -137,7 +139,8 @@ fn an_emptied_member_does_not_elect_one_that_lags() {
     let mut setups = stop_all(members);
     setups.push(c);
 
-    let (emptied, lagging) = (start_emptied(&setups[1], &setups), restart(&setups[2]));
+    let emptied = start_emptied(&setups[1], &setups);
+    let lagging = restart(&setups[2]);
     let failures = || lagging.member().peers().status().iter().map(|peer| peer.sent_failures).sum::<u64>();
     wait_until("c has asked for votes", || {
         failures() >= 4 && server::withheld_vote_reason(lagging.member()).is_some()

@@ -73,7 +73,8 @@ pub async fn await_token(host: &impl ServiceHost, credentials: &Credentials) {
 
 /// Returns the user of these credentials. The caller is anonymous while authentication is disabled.
 pub fn authenticate(host: &impl ServiceHost, credentials: &Credentials) -> Result<Caller, auth::Error> {
-    let (auth, settings) = (&host.shared().auth, &host.service().settings);
+    let auth = &host.shared().auth;
+    let settings = &host.service().settings;
     if !auth.is_enabled() {
         return Ok(Caller::default());
     }

@@ -67,7 +67,8 @@ pub async fn propose_change(
         ChangeKind::AddLearnerNode => ConfChangeType::ConfChangeAddLearnerNode,
     };
     let receiver = host.submit_entry(Wait::default(), |id| {
-        let (node_id, context) = (Some(change.node.0), (!context.is_empty()).then(|| context.into()));
+        let node_id = Some(change.node.0);
+        let context = (!context.is_empty()).then(|| context.into());
         let data = ConfChange { id: Some(id.0), r#type: Some(kind.into()), node_id, context }.encode_to_vec();
         Ok(Proposal { id: id.0, kind: EntryKind::ConfChange, data: data.into(), only_in })
     })?;

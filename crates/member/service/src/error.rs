@@ -119,7 +119,8 @@ impl Error {
             }
             Error::ServesNoKeys { reason, .. } => (Code::Unavailable, reason.to_string().into()),
             Error::TxnNeedsTooMuchMemory { needed, limit } => {
-                let (needed, limit) = (needed >> 20, limit >> 20);
+                let needed = needed >> 20;
+                let limit = limit >> 20;
                 let text = format!(
                     "the transaction needs about {needed} MiB of memory, which is too much for a \
                      --memory-limit of {limit} MiB; split it into smaller transactions, or raise the limit"

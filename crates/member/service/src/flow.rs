@@ -89,8 +89,9 @@ impl Flow {
     /// The flow of a call that reads or writes `key` first.
     pub fn of(host: &impl ServiceHost, call: &Call, key: &[u8]) -> Flow {
         let settings = &host.service().settings;
-        let (budget, spawn_blocking, spawn_disk_read) =
-            (settings.budget.clone(), settings.spawn_blocking, settings.spawn_disk_read);
+        let budget = settings.budget.clone();
+        let spawn_blocking = settings.spawn_blocking;
+        let spawn_disk_read = settings.spawn_disk_read;
         let Some(observer) = call.direct_observer() else {
             let client = Client { connection: LOCAL.clone(), user: String::new(), class: Class::Priority };
             return Flow {

@@ -122,7 +122,8 @@ pub async fn decoded_txn(
 }
 
 async fn long_txn(host: &impl ServiceHost, call: &Call, request: EncodedTxn) -> Result<KvReply, Error> {
-    let (flow, length) = (Flow::of(host, call, b""), request.encoded_len());
+    let flow = Flow::of(host, call, b"");
+    let length = request.encoded_len();
     let mut count = request.operations(THREAD_OPERATIONS);
     if count > THREAD_OPERATIONS {
         let request = request.clone();
@@ -130,8 +131,10 @@ async fn long_txn(host: &impl ServiceHost, call: &Call, request: EncodedTxn) -> 
     }
     flow::check_decoded(host, count * cost::OPERATION_BYTES)?;
     let call = flow.reserve_decoded(call, length, count * cost::OPERATION_BYTES).await?;
-    let (store, max_ops) = (host.shared().store.clone(), host.service().settings.max_txn_ops);
-    let (is_observed, memory) = (call.direct_observer().is_some(), call.memory.clone());
+    let store = host.shared().store.clone();
+    let max_ops = host.service().settings.max_txn_ops;
+    let is_observed = call.direct_observer().is_some();
+    let memory = call.memory.clone();
     let check = move || {
         // The closure owns the reservation, so the memory stays reserved until the other thread has finished, even if the call is canceled.
         let checked = request.decode().map(|request| CheckedTxn::of(&store, request, max_ops, is_observed));
@@ -322,13 +325,15 @@ async fn read_txn_locally(
         }
         let repeat = |()| {
             let flow = Flow::of(host, call, cost::first_key(request));
-            let (store, request) = (store.clone(), request.clone());
+            let store = store.clone();
+            let request = request.clone();
             flow.read_disk(cost.bytes, (), move |_| apply::txn::read_only(&store, &request))
         };
         (Reads::of(host).choose((), |_| apply::txn::read_only(store, request), repeat).await?.0, None)
     } else {
         let flow = Flow::of(host, call, cost::first_key(request));
-        let (store, request) = (store.clone(), request.clone());
+        let store = store.clone();
+        let request = request.clone();
         Box::pin(flow.select(cost, move || apply::txn::read_only(&store, &request))).await?
     };
     let Reply { revision, body } = reply?;
@@ -344,7 +349,8 @@ pub async fn compact(
 ) -> Result<CompactionResponse, Error> {
     call.record(|details| details.request = format!("compaction:<{}>", api::loggable::compaction(&request)));
     let _in_flight = flow::admit_call(host, call, b"", || 0)?;
-    let (cluster, caller) = (host.shared().cluster.get(), access::caller(host, call)?);
+    let cluster = host.shared().cluster.get();
+    let caller = access::caller(host, call)?;
     access::allow_compaction(host, &cluster, &caller)?;
     if request.physical && call.wants_kept_history {
         access::allow(host, &caller, &[permission::Need::Root])?;

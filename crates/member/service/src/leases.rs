@@ -261,7 +261,8 @@ pub async fn time_to_live_as_leader(
     if crate::consensus::has_handed_over(host) {
         return Err(LeaseError::NotPrimary);
     }
-    let (lessor, id) = (&host.shared().lessor, LeaseId(request.id));
+    let lessor = &host.shared().lessor;
+    let id = LeaseId(request.id);
     let left = lessor.lock().time_to_live(id, host.now()).map_err(|error| match error {
         lease::Error::NotPrimary => LeaseError::NotPrimary,
         _ => LeaseError::NotFound,
@@ -305,7 +306,9 @@ pub async fn list(
     let _in_flight = flow::admit_call(host, call, b"", || 0)?;
     crate::consensus::read_keys(host).await?;
     let reader = Reader::of(host, call, &[])?;
-    let (auth, lessor, caller) = (host.shared().auth.clone(), host.shared().lessor.clone(), reader.0.clone());
+    let auth = host.shared().auth.clone();
+    let lessor = host.shared().lessor.clone();
+    let caller = reader.0.clone();
     let count = lessor.lock().len();
     let list = move || {
         let ids = all(&lessor);

@@ -53,7 +53,8 @@ pub(crate) async fn check_txn(
     request: &TxnRequest,
     cost: Cost,
 ) -> Result<(), Error> {
-    let (shared, is_plain) = (host.shared(), is_plain(request));
+    let shared = host.shared();
+    let is_plain = is_plain(request);
     if !is_plain {
         host.read_index().await?;
         let alarms = shared.alarms.get();
@@ -81,7 +82,8 @@ pub(crate) async fn check_txn(
         return Ok(());
     }
     let flow = Flow::of(host, call, cost::first_key(request));
-    let (shared, request) = (shared.clone(), request.clone());
+    let shared = shared.clone();
+    let request = request.clone();
     Ok(flow
         .read(cost.keys, move || apply::txn::check_against(&shared.store, &shared.lessor, &request))
         .await??)

@@ -114,7 +114,8 @@ async fn execute_despite_alarm(
     call: &Call,
     request: TxnRequest,
 ) -> Result<(ResponseHeader, Body), Error> {
-    let (mut clear, mut raise) = (Vec::new(), Vec::new());
+    let mut clear = Vec::new();
+    let mut raise = Vec::new();
     for id in alarmed(host) {
         // If one of these fails, the write is refused, or the next write raises the alarm again.
         clear.push(propose_anonymously(host, alarm(id, AlarmAction::Deactivate)));

@@ -132,7 +132,8 @@ pub async fn select(
     flow: impl Fn() -> Flow,
     now: &mut Duration,
 ) -> Result<Selection, Error> {
-    let (store, query) = (&host.shared().store, apply::read::query(request));
+    let store = &host.shared().store;
+    let query = apply::read::query(request);
     let cost = store.cost(&query);
     let (result, permit) = if cost.keys <= LONG_READ_KEYS {
         if cost.keys >= PACED_KEYS {

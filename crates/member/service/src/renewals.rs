@@ -106,7 +106,8 @@ pub async fn renew_as_leader(
     let lessor = &host.shared().lessor;
     // A lease must not expire while its renewal waits for a slow read round.
     for part in ids.chunks(ITEMS_PER_LOCK) {
-        let (mut lessor, now) = (lessor.lock(), host.now());
+        let mut lessor = lessor.lock();
+        let now = host.now();
         part.iter().for_each(|&id| lessor.defer_expiry(LeaseId(id), now));
     }
     let mut results = vec![Renewed::NotFound; ids.len()];
@@ -135,7 +136,8 @@ pub async fn renew_as_leader(
         if failpoints::ARMED {
             host.sleep(failpoints::delay("beforeCheckpointInLeaseRenew")).await;
         }
-        let (mut checkpointed, mut unknown) = (Vec::new(), Vec::new());
+        let mut checkpointed = Vec::new();
+        let mut unknown = Vec::new();
         for part in waiting.chunks(ITEMS_PER_LOCK) {
             let mut lessor = lessor.lock();
             for &at in part {

@@ -20,7 +20,8 @@ pub struct Renewers(Mutex<BTreeMap<i64, (String, Option<IpAddr>)>>);
 
 impl Renewers {
     pub(crate) fn record(&self, leases: &[i64], caller: &dyn CallObserver) {
-        let ((_, mut user), address) = (caller.client(), caller.address().map(|address| address.ip()));
+        let (_, mut user) = caller.client();
+        let address = caller.address().map(|address| address.ip());
         user.truncate(user.char_indices().nth(NAME_LENGTH).map_or(user.len(), |(at, _)| at));
         let mut known = self.0.lock();
         if known.len() >= MAX_LEASES {

@@ -209,7 +209,8 @@ fn reserve(
     waited: Duration,
     can_cut: bool,
 ) -> Result<Reservation, (Limit, Arc<Meter>)> {
-    let (shared, mut reservation) = (host.shared(), Reservation::default());
+    let shared = host.shared();
+    let mut reservation = Reservation::default();
     // Write rates do not apply to `cairn undo`, which must not stop halfway.
     let ignores_rates = floors::may_read_kept_history(host, call);
     let Some(metered) = host.service().meters.current(shared) else { return Ok(reservation) };
@@ -225,7 +226,8 @@ fn reserve(
         }
     });
     for (at, most) in costs {
-        let (tenant, meter) = (&metered.tenants[at], &metered.meters[at]);
+        let tenant = &metered.tenants[at];
+        let meter = &metered.meters[at];
         // `in_flight` is read before the growth and the size, so that a write that is applied meanwhile is counted twice rather than not at all.
         let in_flight = meter.in_flight.load(Acquire);
         let growth = shared.growth.load(Acquire);
@@ -254,8 +256,9 @@ fn reserve(
 
 /// The bytes that a write adds to a tenant of this `size`, or `None` if the table in the module's header refuses the write.
 fn admitted_growth(store: &Store, tenant: &Tenant, size: u64, write: Write<'_>) -> Option<u64> {
-    let (mut growth, mut limit, revision) =
-        (0, tenant.ceiling.saturating_mul(2), store.current_revision() + 1);
+    let mut growth = 0;
+    let mut limit = tenant.ceiling.saturating_mul(2);
+    let revision = store.current_revision() + 1;
     write.visit_puts(&mut |put| {
         if !put.key.starts_with(&tenant.prefix) {
             return;
@@ -266,7 +269,8 @@ fn admitted_growth(store: &Store, tenant: &Tenant, size: u64, write: Write<'_>) 
             .map_or((revision, revision, 1, put.lease), |(old, _)| {
                 (old.create_revision, old.mod_revision.main, old.version, old.lease)
             });
-        let (key, value) = (put.key.clone(), put.value.clone());
+        let key = put.key.clone();
+        let value = put.value.clone();
         let new = KeyValue { key, create_revision, mod_revision, version, value, lease };
         growth += new.encoded_len().saturating_sub(old.map_or(0, |(_, length)| length)) as u64;
         let is_small_leased_key = put.lease != 0 && put.key.len() + put.value.len() <= SMALL_LEASED_KEY;

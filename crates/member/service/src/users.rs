@@ -150,7 +150,9 @@ pub async fn role_grant_permission(
         Reader::of(host, call, &[Need::Root])?;
         Some(header(host, 0))
     } else if kept.is_some() && new.perm_type() != Type::Readwrite || !unordered.is_empty() {
-        let (role, key, range_end) = (request.name.clone(), new.key, new.range_end);
+        let role = request.name.clone();
+        let key = new.key;
+        let range_end = new.range_end;
         let revoke = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
         // The revocation's error is ignored: it fails if another client has revoked the permission first.
         join(change(host, call, revoke), change(host, call, request)).await.1?
@@ -182,7 +184,8 @@ pub(crate) async fn check_password(
     let (revision, hash) = host.shared().auth.read(|store| (store.revision(), store.password_hash(user)));
     let hash = hash.and_then(|hash| String::from_utf8(hash.to_vec()).ok());
     let address = call.observer.as_ref().and_then(|observer| observer.address());
-    let (name, remote) = (user.to_owned(), call.remote());
+    let name = user.to_owned();
+    let remote = call.remote();
     let log =
         move || tracing::warn!(user = name, "remote-addr" = remote, "invalid authentication was requested");
     let is_right = host.verify_password(address, password.to_owned(), hash, log).await;
@@ -201,7 +204,8 @@ async fn log_in(
     name: &str,
     password: &str,
 ) -> Result<pb::AuthenticateResponse, Error> {
-    let (auth, tokens) = (&host.shared().auth, &host.service().settings.auth_token);
+    let auth = &host.shared().auth;
+    let tokens = &host.service().settings.auth_token;
     // Planted: stale-password-accepted.
     let is_planted = planted::is("stale-password-accepted");
     if !is_planted {

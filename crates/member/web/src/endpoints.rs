@@ -161,7 +161,8 @@ mod tests {
         for lists in [&[][..], &["identity"], &["gzip;q=0"], &["gzip; q=0.0, br"], &["x-gzipped"]] {
             assert!(!accepts(lists), "{lists:?}");
         }
-        let (text, mut back) = (b"etcd_server_has_leader 1\n".repeat(1000), Vec::new());
+        let text = b"etcd_server_has_leader 1\n".repeat(1000);
+        let mut back = Vec::new();
         let small = gzip(&text, Compression::fast());
         flate2::read::GzDecoder::new(small.as_slice()).read_to_end(&mut back).unwrap();
         assert!(back == text && small.len() < text.len() / 10);

@@ -173,7 +173,8 @@ impl MemberPorts {
         port: Port<MemberHandler>,
         is_local_only: bool,
     ) {
-        let (queue_sender, member) = (queue_sender.clone(), Arc::clone(&self.0.member));
+        let queue_sender = queue_sender.clone();
+        let member = Arc::clone(&self.0.member);
         tokio::spawn(async move {
             let wanted = |connection: &tls::Incoming| {
                 !is_local_only || connection.is_local() || member.auth().is_enabled()

@@ -50,7 +50,8 @@ impl Vars {
         // etcd's name of a role or of a progress state is `State`, followed by the name of the variant here.
         let state = |word: &dyn std::fmt::Debug| format!("State{word:?}");
         let progress = raft.peers.iter().map(|peer| {
-            let (matched, next) = (peer.matched.0, peer.next.0);
+            let matched = peer.matched.0;
+            let next = peer.next.0;
             (hex(Some(peer.id.0)), Progress { matched, next, state: state(&peer.flow) })
         });
         Self {

@@ -180,10 +180,8 @@ fn every_method_is_denied_without_permission() {
         let mut methods = 0;
         for row in rows.lines().skip(1) {
             let columns: Vec<&str> = row.split('\t').collect();
-            let (method, path) = (
-                format!("{}/{}", columns[1], columns[2]),
-                format!("/{}.{}/{}", columns[0], columns[1], columns[2]),
-            );
+            let method = format!("{}/{}", columns[1], columns[2]);
+            let path = format!("/{}.{}/{}", columns[0], columns[1], columns[2]);
             let (request, nobody, some) = case(&method);
             assert_eq!(outcome(&channel, &path, request.clone(), None).await, nobody, "{method} by nobody");
             assert_eq!(outcome(&channel, &path, request.clone(), Some(&eve)).await, some, "{method} by eve");

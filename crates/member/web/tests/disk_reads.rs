@@ -74,7 +74,8 @@ impl Case {
 
     /// The first `count` values from `start_revision` on, or the previous ones after new puts.
     async fn watch(&self, start_revision: i64, prev_kv: bool, count: usize) -> Vec<KeyValue> {
-        let (key, range_end) = (self.key(0), self.key(KEYS));
+        let key = self.key(0);
+        let range_end = self.key(KEYS);
         let create =
             WatchCreateRequest { key, range_end, start_revision, prev_kv, ..WatchCreateRequest::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
@@ -94,7 +95,8 @@ impl Case {
 
     /// Returns pairs from the first key on, and their expected number.
     async fn ask(&self, kind: &str) -> (Vec<KeyValue>, usize) {
-        let (mut kv, all) = (self.kv(), self.range(0, KEYS));
+        let mut kv = self.kv();
+        let all = self.range(0, KEYS);
         let lists = |response: tonic::Response<TxnResponse>| {
             Vec::from_iter(response.into_inner().responses.into_iter().flat_map(|op| match op.response {
                 Some(Response::ResponseRange(range)) => range.kvs,
@@ -125,8 +127,8 @@ impl Case {
                 (lists(kv.txn(TxnRequest { success, ..TxnRequest::default() }).await.unwrap()), KEYS)
             }
             "comparison" => {
-                let (target, target_union) =
-                    (CompareTarget::Value.into(), Some(TargetUnion::Value(self.value(1))));
+                let target = CompareTarget::Value.into();
+                let target_union = Some(TargetUnion::Value(self.value(1)));
                 let compare = vec![Compare { key: self.key(1), target, target_union, ..Compare::default() }];
                 let success = vec![op(Request::RequestRange(self.range(0, 1)))];
                 (lists(kv.txn(TxnRequest { compare, success, failure: Vec::new() }).await.unwrap()), 1)
@@ -181,8 +183,8 @@ fn each_kind_of_read_waits_for_the_disk_on_another_thread() {
             for (length, kind) in
                 [600, 30_000, 100_000].into_iter().flat_map(|length| KINDS.map(|kind| (length, kind)))
             {
-                let (prefix, first) =
-                    (format!("{kind} {length}"), running.member.store().current_revision() + 1);
+                let prefix = format!("{kind} {length}");
+                let first = running.member.store().current_revision() + 1;
                 // Sorting longer values is a long read, which has another thread in any case.
                 let length = if kind == "sorted list" { length.min(10_000) } else { length };
                 let case = Case { channel: channel.clone(), prefix, length, first };

@@ -210,7 +210,8 @@ fn all_keys() -> Value {
 #[test]
 fn each_response_of_a_json_watch_is_one_chunk() {
     with_member(async |address, channel| {
-        let (mut kv, mut watch) = (KvClient::new(channel), Gateway::connect(address).await);
+        let mut kv = KvClient::new(channel);
+        let mut watch = Gateway::connect(address).await;
         let mut create = all_keys();
         create["prev_kv"] = true.into();
         watch.post("watch", "HTTP/1.1", json!({"create_request": create})).await;
@@ -260,7 +261,8 @@ fn a_resumed_json_watch_gets_previous_values_of_any_length_in_one_chunk() {
 fn a_long_json_response_is_one_chunk() {
     with_member(async |address, channel| {
         grant_lease(&channel, 7, 3_600).await;
-        let (mut kv, mut gateway) = (KvClient::new(channel), Gateway::connect(address).await);
+        let mut kv = KvClient::new(channel);
+        let mut gateway = Gateway::connect(address).await;
         // The first list is read at once, and the second in parts.
         for (round, length) in [(1, 1), (2, 4_000)] {
             let puts =
@@ -274,7 +276,8 @@ fn a_long_json_response_is_one_chunk() {
         }
 
         // HTTP/1.0 has no chunks.
-        let (mut old, mut body) = (Gateway::connect(address).await, Vec::new());
+        let mut old = Gateway::connect(address).await;
+        let mut body = Vec::new();
         old.post("kv/range", "HTTP/1.0", all_keys()).await;
         old.0.read_to_end(&mut body).await.unwrap();
         let list: Value = serde_json::from_slice(&body).unwrap();

@@ -41,7 +41,8 @@ struct Work {
 impl Work {
     /// The work so far of the calling thread, which is the member's only one.
     fn of(member: &Member) -> Work {
-        let (metrics, time) = (member.metrics(), clock_gettime(ClockId::ThreadCPUTime));
+        let metrics = member.metrics();
+        let time = clock_gettime(ClockId::ThreadCPUTime);
         let cpu = Duration::new(time.tv_sec as u64, time.tv_nsec as u32);
         Work { bytes: metrics.client_sent.get(), events: metrics.events.get(), cpu }
     }
@@ -62,7 +63,8 @@ impl Turns {
         while let Ok(Some(member)) = observed.wait_for(Option::is_some).await.map(|member| member.clone()) {
             let before = Work::of(&member);
             tokio::task::yield_now().await;
-            let (after, mut most) = (Work::of(&member), self.most.lock());
+            let after = Work::of(&member);
+            let mut most = self.most.lock();
             most.bytes = most.bytes.max(after.bytes - before.bytes);
             most.events = most.events.max(after.events - before.events);
             most.cpu = most.cpu.max(after.cpu - before.cpu);
@@ -174,7 +176,8 @@ fn lists_of_few_large_values_do_not_block_their_thread() {
 type Answers = Streaming<WatchResponse>;
 
 fn create(key: &str, range_end: &str) -> WatchRequest {
-    let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
+    let key = key.to_owned().into();
+    let range_end = range_end.to_owned().into();
     let create = WatchCreateRequest { key, range_end, start_revision: 2, ..Default::default() };
     WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }

@@ -54,7 +54,8 @@ fn a_closed_gate_ends_reads_and_watches_until_each_cause_has_ended() {
         |_, _| (),
         || (),
         async |running| {
-            let (client, gate) = (running.client, running.member.gate());
+            let client = running.client;
+            let gate = running.member.gate();
             let command = Endpoint::from_shared(format!("http://{client}")).unwrap();
             let command = command.http2_max_header_list_size(tls::COMMAND_HEADER_LIST_SIZE);
             let channel = command.connect().await.unwrap();
@@ -118,7 +119,8 @@ fn grpc_clients_leave_while_the_data_differs() {
         |_, _| (),
         || (),
         async |running| {
-            let (client, gate) = (running.client, running.member.gate());
+            let client = running.client;
+            let gate = running.member.gate();
             let mut old = dial(client).await;
             assert_eq!(next_frame(&mut old).await, Some(SETTINGS));
 

@@ -42,7 +42,8 @@ impl Load {
     async fn write(&mut self, lease: i64) {
         let mut keys = BTreeSet::new();
         for _ in 0..=self.random.below(3) {
-            let (folder, name) = (self.random.below(4), self.random.below(9));
+            let folder = self.random.below(4);
+            let name = self.random.below(9);
             keys.insert(Bytes::from(
                 ["/a/x/", "/a/", "/b/", "c"][folder as usize].to_owned() + &name.to_string(),
             ));
@@ -88,7 +89,8 @@ fn counted(record: &Record, prefix: &str) -> Usage {
     for (key, versions) in record.iter().filter(|(key, _)| key.starts_with(prefix.as_bytes())) {
         let all: i64 = versions.iter().map(|(_, pair)| size(key, pair.as_ref())).sum();
         let latest = versions.last().and_then(|(_, pair)| pair.as_ref());
-        let (exists, bytes) = (i64::from(latest.is_some()), latest.map_or(0, |pair| size(key, Some(pair))));
+        let exists = i64::from(latest.is_some());
+        let bytes = latest.map_or(0, |pair| size(key, Some(pair)));
         usage.keys += exists;
         usage.bytes += bytes;
         usage.old_versions += versions.len() as i64 - exists;
@@ -110,7 +112,8 @@ async fn usage(inspect: &mut InspectClient<Channel>, prefix: &'static str, depth
 #[test]
 fn usage_history_and_differences_are_those_of_the_record() {
     with_member(|channel, _stop| async move {
-        let (kv, mut inspect) = (KvClient::new(channel.clone()), InspectClient::new(channel.clone()));
+        let kv = KvClient::new(channel.clone());
+        let mut inspect = InspectClient::new(channel.clone());
         let mut load = Load { kv, record: Record::new(), random: Random::new(29) };
         LeaseClient::new(channel).lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
         for _ in 0..400 {
@@ -161,7 +164,8 @@ fn usage_history_and_differences_are_those_of_the_record() {
                 };
                 let differing =
                     record.iter().filter(|(key, _)| key.starts_with(b"/")).filter_map(|(_, all)| {
-                        let (before, after) = (visible(all, at(from)), visible(all, at(to)));
+                        let before = visible(all, at(from));
+                        let after = visible(all, at(to));
                         (before != after).then(|| Difference { before: shown(before), after: shown(after) })
                     });
                 assert_eq!(found, differing.collect::<Vec<_>>(), "{from} {to}");
@@ -187,7 +191,8 @@ fn usage_history_and_differences_are_those_of_the_record() {
 #[test]
 fn keys_are_found_by_size_name_and_load() {
     with_member(|channel, _stop| async move {
-        let (mut kv, mut inspect) = (KvClient::new(channel.clone()), InspectClient::new(channel));
+        let mut kv = KvClient::new(channel.clone());
+        let mut inspect = InspectClient::new(channel);
         for (key, size) in
             [("/a/Web", 300), ("/a/db", 200), ("/b/web", 400), ("s:1", 1), ("s:2", 2), ("s:2", 2)]
         {
@@ -304,7 +309,8 @@ fn a_lock_shows_who_holds_it_and_who_waits() {
 #[test]
 fn a_lock_is_acquired_when_the_last_older_key_goes() {
     with_member(|channel, _stop| async move {
-        let (mut kv, mut leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel.clone()));
+        let mut kv = KvClient::new(channel.clone());
+        let mut leases = LeaseClient::new(channel.clone());
         let inspect = InspectClient::new(channel);
         for id in 1..=4 {
             leases.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
@@ -392,7 +398,8 @@ fn a_member_describes_itself_as_json() {
 fn the_log_lists_every_revision_of_a_range_in_pages() {
     use api::cairnpb::LogRequest;
     with_member(|channel, _stop| async move {
-        let (kv, mut inspect) = (KvClient::new(channel.clone()), InspectClient::new(channel));
+        let kv = KvClient::new(channel.clone());
+        let mut inspect = InspectClient::new(channel);
         let mut load = Load { kv, record: Record::new(), random: Random::new(3) };
         for _ in 0..200 {
             load.write(0).await;
@@ -454,7 +461,8 @@ fn the_log_lists_every_revision_of_a_range_in_pages() {
 fn the_log_names_the_author_of_each_revision() {
     with_ports(async |client, _peer, _stop| {
         let call = async |agent: &str, path: &str, body: Value| {
-            let (request, agent) = (format!("POST /v3/{path}"), [("Host", "x"), ("User-Agent", agent)]);
+            let request = format!("POST /v3/{path}");
+            let agent = [("Host", "x"), ("User-Agent", agent)];
             let (status, _, text) =
                 crate::common::ask_with(client, &request, &agent, &body.to_string()).await;
             assert_eq!(status, 200, "{text}");
@@ -536,7 +544,8 @@ fn top_counts_all_calls() -> bool {
         };
         let of = |row: &TopRow| (row.name.clone(), row.reads, row.writes, row.lists);
         let folders: Vec<_> = top(TopBy::Prefix).await.iter().map(of).collect();
-        let (clients, methods) = (top(TopBy::Client).await, top(TopBy::Method).await);
+        let clients = top(TopBy::Client).await;
+        let methods = top(TopBy::Method).await;
         let Some(puts) = methods.iter().find(|row| row.name == "etcdserverpb.KV/Put" && row.writes >= 10)
         else {
             return;
@@ -553,13 +562,15 @@ fn top_counts_all_calls() -> bool {
 #[test]
 fn top_counts_the_bytes_of_a_transaction_for_their_own_keys() {
     with_member(|channel, _stop| async move {
-        let (mut kv, mut inspect) = (KvClient::new(channel.clone()), InspectClient::new(channel));
+        let mut kv = KvClient::new(channel.clone());
+        let mut inspect = InspectClient::new(channel);
         let txn = |requests: Vec<Operation>| TxnRequest {
             success: requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect(),
             ..Default::default()
         };
         let put = |key: &str, size| {
-            let (key, value) = (key.to_owned().into(), vec![b'v'; size].into());
+            let key = key.to_owned().into();
+            let value = vec![b'v'; size].into();
             Operation::RequestPut(PutRequest { key, value, ..Default::default() })
         };
         let read = |key: &str| {

@@ -102,7 +102,8 @@ fn users_who_wait_for_locks_at_one_member_have_their_own_rights() {
 #[test]
 fn without_authentication_no_read_fails_while_users_change() {
     with_member(|channel, _stop| async move {
-        let (mut auth, mut kv) = (AuthClient::new(channel.clone()), KvClient::new(channel));
+        let mut auth = AuthClient::new(channel.clone());
+        let mut kv = KvClient::new(channel);
         let adding = tokio::spawn(async move {
             for number in 0..200 {
                 auth.role_add(AuthRoleAddRequest { name: number.to_string() }).await.unwrap();
@@ -165,7 +166,8 @@ fn listing_the_keys_of_a_lease_needs_permission_for_all() {
             admin.add_user("ann", "r").await;
             grant_lease(&channel, 1, 600).await;
             admin.enable().await;
-            let (root, ann) = (admin.token.clone(), admin.log_in("ann").await);
+            let root = admin.token.clone();
+            let ann = admin.log_in("ann").await;
             let put = |key: &'static str| PutRequest { key: key.into(), lease: 1, ..Default::default() };
             let mut kv = KvClient::new(channel.clone());
             kv.put(signed(put("open"), &root)).await.unwrap();
@@ -176,7 +178,8 @@ fn listing_the_keys_of_a_lease_needs_permission_for_all() {
                     kv.delete_range(signed(delete, &root)).await.unwrap();
                 }
             });
-            let (mut leases, mut told) = (LeaseClient::new(channel), 0);
+            let mut leases = LeaseClient::new(channel);
+            let mut told = 0;
             while !writing.is_finished() {
                 let ask = signed(LeaseTimeToLiveRequest { id: 1, keys: true }, &ann);
                 match leases.lease_time_to_live(ask).await {

@@ -54,7 +54,8 @@ struct Queue(Streaming<WatchResponse>, VecDeque<Event>);
 
 impl Queue {
     async fn of(channel: &Channel, name: &str) -> Self {
-        let (key, range_end) = (format!("{name}/").into(), format!("{name}0").into());
+        let key = format!("{name}/").into();
+        let range_end = format!("{name}0").into();
         let create = WatchCreateRequest { key, range_end, ..Default::default() };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let requests = tokio_stream::StreamExt::chain(tokio_stream::once(create), tokio_stream::pending());

@@ -17,7 +17,8 @@ const SOCKET: [(&str, &str); 4] = [
 fn by_default_no_route_serves_a_foreign_or_rebound_page() {
     with_ports(async |client, peer, _stop| {
         assert_eq!(ask(client, "POST /v3/kv/put", KEY).await.0, 200);
-        let (own, rebound) = (client.to_string(), format!("page.example:{}", client.port()));
+        let own = client.to_string();
+        let rebound = format!("page.example:{}", client.port());
         let origin = format!("http://{rebound}");
         for (host, advice) in [(&own, "--cors"), (&rebound, "--host-whitelist")] {
             let page = [("Host", host.as_str()), ("Origin", origin.as_str()), BROWSER];

@@ -79,7 +79,8 @@ fn a_revoked_permission_cancels_only_the_affected_watches() {
             anonymous.ends(0).await;
             anonymous.ends(1).await;
 
-            let (ann, bob) = (admin.log_in("ann").await, admin.log_in("bob").await);
+            let ann = admin.log_in("ann").await;
+            let bob = admin.log_in("bob").await;
             let mut of_ann = Watch::of(&channel, &ann, &[("k", ""), ("a", ""), ("ka", "kz")]).await;
             let mut of_bob = Watch::of(&channel, &bob, &[("a", "")]).await;
             let mut of_root = Watch::of(&channel, &admin.token, &[("\0", "\0")]).await;
@@ -179,8 +180,8 @@ fn a_wait_for_a_lock_may_last_longer_than_its_token() {
             }
             admin.enable().await;
             let lock = |lease: i64, token: &str| {
-                let (mut locks, request) =
-                    (LockClient::new(channel.clone()), LockRequest { name: "lock".into(), lease });
+                let mut locks = LockClient::new(channel.clone());
+                let request = LockRequest { name: "lock".into(), lease };
                 let request = signed(request, token);
                 tokio::spawn(async move { locks.lock(request).await.map(tonic::Response::into_inner) })
             };

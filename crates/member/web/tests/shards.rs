@@ -45,13 +45,15 @@ async fn block_last_shard(member: &Member, time: Duration) -> String {
 fn watches_get_each_event_once_while_the_shard_count_changes() {
     let work = async |Running { client, member, .. }| {
         let mut clients = Vec::new();
-        let (busy, calm) = ((40, 0, "shard-3"), (0, 100, "shard-1"));
+        let busy = (40, 0, "shard-3");
+        let calm = (0, 100, "shard-1");
         for (load, pause, last_shard) in [calm, busy, calm, busy] {
             // A watch belongs to the shard that created it, so each shard in use gets some.
             for _ in 0..SHARDS {
                 clients.push(connect(client).await);
             }
-            let (mut turn, mut settled) = (0, 0);
+            let mut turn = 0;
+            let mut settled = 0;
             while settled < clients.len() {
                 turn = (turn + 1) % clients.len();
                 let put = clients[turn].0.put(PutRequest { key: "k".into(), ..Default::default() });

@@ -132,7 +132,8 @@ fn a_token_may_be_sent_in_any_way_that_browsers_allow() {
 
 #[test]
 fn only_valid_requests_become_sockets() {
-    let (connection, upgrade) = (("Connection", "Upgrade"), ("Upgrade", "websocket"));
+    let connection = ("Connection", "Upgrade");
+    let upgrade = ("Upgrade", "websocket");
     let version = ("Sec-WebSocket-Version", "13");
     let key = ("Sec-WebSocket-Key", "dGhlIHNhbXBsZSBub25jZQ==");
     let origins = Names::new(["http://page".to_owned()]);

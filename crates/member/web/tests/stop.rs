@@ -39,7 +39,8 @@ fn calls_that_began_before_a_stop_are_served_during_it() {
             ),
             ("/v3lockpb.Lock/Lock", LockRequest { name: "free".into(), lease: 1 }.encode_to_vec()),
         ] {
-            let ((began, has_begun), (finish, may_finish)) = (oneshot::channel(), oneshot::channel());
+            let (began, has_begun) = oneshot::channel();
+            let (finish, may_finish) = oneshot::channel();
             let prefix = Bytes::from([&[0][..], &(message.len() as u32).to_be_bytes()].concat());
             let rest = async move {
                 began.send(()).unwrap();

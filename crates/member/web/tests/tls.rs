@@ -93,7 +93,8 @@ struct Certificates {
 
 impl Certificates {
     fn new() -> Certificates {
-        let (dir, authority) = (tempfile::tempdir().unwrap(), Authority::new("authority"));
+        let dir = tempfile::tempdir().unwrap();
+        let authority = Authority::new("authority");
         authority.write(&dir.path().join("ca.crt"));
         Certificates { dir, authority }
     }
@@ -184,7 +185,8 @@ async fn enable_auth(root: Channel) {
         .unwrap();
     for (user, role) in [("root", "root"), ("ann", "writer"), ("bob", "writer")] {
         let options = Some(UserAddOptions { no_password: user != "bob" });
-        let (name, password) = (user.to_owned(), if user == "bob" { "b".to_owned() } else { String::new() });
+        let name = user.to_owned();
+        let password = if user == "bob" { "b".to_owned() } else { String::new() };
         let request = AuthUserAddRequest { name, password, options, ..Default::default() };
         auth.user_add(request).await.unwrap();
         let request = AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
@@ -200,7 +202,8 @@ fn a_client_certificate_that_expires_soon_is_reported_by_its_name() {
     // The certificates of tests last a day.
     ports.open(async |client| {
         let [root, ann] = ["root", "ann"].map(|name| certificates.client(Some(name)));
-        let (root, ann) = (channel(&root, client).await, channel(&ann, client).await);
+        let root = channel(&root, client).await;
+        let ann = channel(&ann, client).await;
         enable_auth(root.clone()).await;
         KvClient::new(ann.clone()).put(put("a")).await.unwrap();
         let refused = InspectClient::new(ann.clone()).clients(ClientsRequest::default()).await.unwrap_err();
@@ -275,7 +278,9 @@ fn json_certificate_login_needs_a_listed_user_and_direct_request() {
     ports.open(async |address| {
         let [root, ann, nobody] = ["root", "ann", ""].map(|name| certificates.client(Some(name)));
         enable_auth(channel(&root, address).await).await;
-        let (permitted, other, plain) = (r#"{"key":"YQ=="}"#, r#"{"key":"Yg=="}"#, ("accept", "*/*"));
+        let permitted = r#"{"key":"YQ=="}"#;
+        let other = r#"{"key":"Yg=="}"#;
+        let plain = ("accept", "*/*");
         let guards = [
             "origin",
             "sec-fetch-site",
@@ -316,7 +321,8 @@ fn json_certificate_login_needs_a_listed_user_and_direct_request() {
 
 #[test]
 fn a_missing_or_foreign_client_certificate_is_named_at_once() {
-    let (certificates, foreign) = (Certificates::new(), Certificates::new());
+    let certificates = Certificates::new();
+    let foreign = Certificates::new();
     let (cert, key) = foreign.authority.issue(Subject::default()).write(foreign.dir.path(), "client");
     let trusted_ca_file = Some(certificates.path("ca.crt"));
     let foreign =

@@ -60,7 +60,8 @@ impl KeepAlive {
             match timeout_at(self.end, renewal).await.ok()? {
                 Ok((_, response)) if response.ttl <= 0 => return None,
                 Ok((open, response)) => {
-                    let (now, ttl) = (Instant::now(), seconds(response.ttl));
+                    let now = Instant::now();
+                    let ttl = seconds(response.ttl);
                     (self.open, self.ttl, self.next, self.end) = (Some(open), ttl, now + ttl / 3, now + ttl);
                     return Some(response);
                 }

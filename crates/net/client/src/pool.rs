@@ -89,7 +89,8 @@ impl Pool {
         if let Some(open) = self.next_open(first) {
             return Ok(open);
         }
-        let (began, mut changes) = (Instant::now(), self.state.slots.subscribe());
+        let began = Instant::now();
+        let mut changes = self.state.slots.subscribe();
         loop {
             if let Some(open) = self.next_open(first) {
                 return Ok(open);

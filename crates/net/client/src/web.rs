@@ -56,7 +56,8 @@ pub async fn get(
 }
 
 async fn read_body(stream: impl AsyncRead + Unpin, limit: Duration) -> io::Result<String> {
-    let (mut stream, mut response) = (stream.take(LONGEST), Vec::new());
+    let mut stream = stream.take(LONGEST);
+    let mut response = Vec::new();
     while timeout(limit, stream.read_buf(&mut response)).await?? > 0 {}
     let response = String::from_utf8_lossy(&response);
     let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();

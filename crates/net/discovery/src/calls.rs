@@ -56,7 +56,8 @@ impl Client {
         if endpoints.is_empty() {
             return Err("etcdclient: no available endpoints".to_owned());
         }
-        let (dial_limit, request_timeout) = (settings.dial_limit(), settings.request_timeout);
+        let dial_limit = settings.dial_limit();
+        let request_timeout = settings.request_timeout;
         let settings = client::Settings { endpoints, ..connection_settings(settings)? };
         Ok(Client { settings, dial_limit, request_timeout, next: 0, open: None })
     }
@@ -69,7 +70,8 @@ impl Client {
 
     /// Writes a key. The key may be written twice if a response is lost.
     pub(crate) async fn put(&mut self, key: &str, value: &str) -> Result<(), Failure> {
-        let (key, value) = (key.to_owned().into(), value.to_owned().into());
+        let key = key.to_owned().into();
+        let value = value.to_owned().into();
         self.ask(PutRequest { key, value, ..PutRequest::default() }).await.map(drop)
     }
 

@@ -32,7 +32,8 @@ pub async fn client_endpoints(
     suffix: &str,
 ) -> Result<Vec<ClientEndpoint>, LookupError> {
     let suffix = if suffix.is_empty() { String::new() } else { format!("-{suffix}") };
-    let (mut found, mut errors) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut errors = Vec::new();
     for (scheme, service) in [("https", "etcd-client-ssl"), ("http", "etcd-client")] {
         match resolver.srv(&format!("_{service}{suffix}._tcp.{domain}")).await {
             Ok(records) => found.extend(records.into_iter().map(|record| {

@@ -268,8 +268,10 @@ impl From<Failure> for Handling {
 
 /// Adds a member, and logs the result.
 fn add(members: &mut Members, keys: &Keys, key: &[u8], value: &[u8], created: i64) {
-    let (key, value) = (String::from_utf8_lossy(key), String::from_utf8_lossy(value));
-    let (key, value) = (key.trim(), value.trim());
+    let key = String::from_utf8_lossy(key);
+    let value = String::from_utf8_lossy(value);
+    let key = key.trim();
+    let value = value.trim();
     match members.add(keys, key, value, created) {
         Ok(()) => {
             tracing::info!(memberKey = key, memberInfo = value, "found peer from discovery service");

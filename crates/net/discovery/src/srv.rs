@@ -85,7 +85,8 @@ async fn cluster(
     let mut others = 0;
     let mut wrong = None;
     for record in records {
-        let (target, port) = (&record.target, record.port);
+        let target = &record.target;
+        let port = record.port;
         let address = match resolve(&record.host(), port).await {
             Ok(address) => address,
             Err(message) => {

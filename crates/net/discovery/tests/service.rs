@@ -97,7 +97,8 @@ async fn the_certificate_of_the_service_is_verified() {
     let issue = |name: &str, host: &str| {
         authority.issue(Subject { names: &[host], ..Subject::default() }).write(dir.path(), name)
     };
-    let (server, (cert, key)) = (issue("server", "registry.example"), issue("own", "own.example"));
+    let server = issue("server", "registry.example");
+    let (cert, key) = issue("own", "own.example");
     let service = alone();
     let settings = tls::Settings {
         cert_file: Some(server.0),

@@ -93,7 +93,8 @@ impl Cache {
     /// Starts a lookup on a thread of its own. A runtime's blocking pool is not used, since its shutdown would wait for the lookup.
     fn spawn(self: &Arc<Self>, name: &str) -> io::Result<Lookup> {
         let (sender, outcome) = watch::channel(None);
-        let (cache, name) = (Arc::clone(self), name.to_owned());
+        let cache = Arc::clone(self);
+        let name = name.to_owned();
         std::thread::Builder::new().name("lookup".to_owned()).spawn(move || {
             let outcome = (cache.resolve)(&name).map_err(|error| (error.kind(), error.to_string()));
             let mut hosts = cache.hosts.lock();

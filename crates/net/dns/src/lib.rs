@@ -316,7 +316,8 @@ async fn query<R: Record>(
 fn question(id: u16, name: &str, kind: TYPE, edns_payload: Option<u16>) -> Option<Vec<u8>> {
     let mut packet = Packet::new_query(id);
     packet.set_flags(PacketFlag::RECURSION_DESIRED);
-    let (kind, class) = (QTYPE::TYPE(kind), QCLASS::CLASS(CLASS::IN));
+    let kind = QTYPE::TYPE(kind);
+    let class = QCLASS::CLASS(CLASS::IN);
     packet.questions.push(Question::new(Name::new(name).ok()?, kind, class, false));
     *packet.opt_mut() =
         edns_payload.map(|udp_packet_size| OPT { udp_packet_size, version: 0, opt_codes: Vec::new() });

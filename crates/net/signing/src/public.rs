@@ -334,7 +334,8 @@ mod tests {
     fn a_signature_is_valid_for_one_message_key_and_algorithm() {
         let keys =
             ["rsa-1024", "rsa-2048", "rsa-5120", "rsa-e3", "leaf", "p-384", "p-521", "ed25519"].map(key);
-        let (mut signed, verified) = (0, VerifiedSignatures::default());
+        let mut signed = 0;
+        let verified = VerifiedSignatures::default();
         for key in &keys {
             for algorithm in ALL {
                 let Some(signature) = key.sign(algorithm, b"message") else {

@@ -79,11 +79,13 @@ mod tests {
         let clients = ConnectionLimit::new(2);
         let peers = clients.with_reserved(1);
         let admitted = |limit: &ConnectionLimit| limit.admit().now_or_never();
-        let (first, second) = (admitted(&clients), admitted(&clients.clone()));
+        let first = admitted(&clients);
+        let second = admitted(&clients.clone());
         assert!(first.is_some() && second.is_some() && admitted(&clients).is_none());
         let peer = admitted(&peers);
         assert!(peer.is_some() && admitted(&peers).is_none());
-        let (mut client, mut other_peer) = (Box::pin(clients.admit()), Box::pin(peers.admit()));
+        let mut client = Box::pin(clients.admit());
+        let mut other_peer = Box::pin(peers.admit());
         assert!((&mut client).now_or_never().is_none() && (&mut other_peer).now_or_never().is_none());
         drop(peer);
         assert!((&mut client).now_or_never().is_none(), "that place was reserved");

@@ -71,7 +71,8 @@ impl CertificateFiles {
     pub fn expiries(&self, now: i64) -> Vec<Expiry> {
         let first = |file: &PathBuf, is_ca, certificates: Vec<&Certificate>| {
             let first = certificates.into_iter().min_by_key(|certificate| certificate.not_after)?;
-            let (file, common_name) = (file.clone(), first.common_name.clone());
+            let file = file.clone();
+            let common_name = first.common_name.clone();
             Some(Expiry { file, is_ca, common_name, time: first.not_after })
         };
         let own = self.own.iter().map(|(file, chain)| first(file, false, chain.iter().collect()));
@@ -115,7 +116,8 @@ mod tests {
         let ca = |name, key: usize, end| params(name, end).self_signed(&keys[key]).unwrap().pem();
         let leaf = params("leaf", 900).signed_by(&keys[2], &Issuer::new(params("a", 0), &keys[0])).unwrap();
         std::fs::write(&own, leaf.pem() + &ca("intermediate", 1, 800)).unwrap();
-        let (cert_file, trusted_ca_file) = (Some(own), Some(trusted.clone()));
+        let cert_file = Some(own);
+        let trusted_ca_file = Some(trusted.clone());
         let settings = Settings { cert_file, trusted_ca_file, ..Settings::default() };
         for (bundle, expected) in [
             (vec![ca("a", 0, 700), ca("b", 1, 600)], 600),

@@ -30,7 +30,8 @@ struct X25519MlKem768;
 impl SupportedKxGroup for X25519MlKem768 {
     /// The client's side.
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
-        let (classical, mut seed) = (X25519.start()?, Seed::default());
+        let classical = X25519.start()?;
+        let mut seed = Seed::default();
         random(&mut seed)?;
         let key = DecapsulationKey::from_seed(seed);
         let share = [&key.encapsulation_key().to_bytes()[..], classical.pub_key()].concat();
@@ -130,8 +131,8 @@ mod tests {
         let start = || X25519MlKem768.start().unwrap();
         let share = start().pub_key().to_vec();
         // Coefficients above the modulus, and an X25519 point of low order.
-        let (unreduced, zero) =
-            ([&[0xff; 1184], &share[1184..]].concat(), [&share[..1184], &[0; 32]].concat());
+        let unreduced = [&[0xff; 1184], &share[1184..]].concat();
+        let zero = [&share[..1184], &[0; 32]].concat();
         for share in [&[][..], &share[..32], &share[1..], &[&share[..], &[0]].concat(), &unreduced, &zero] {
             assert!(X25519MlKem768.start_and_complete(share).is_err(), "{} bytes", share.len());
         }

@@ -206,7 +206,8 @@ impl Name<'_> {
 
 /// Whether a host is the domain of a constraint, or below it. If the constraint begins with a dot, only below.
 fn is_below(host: &str, tree: &str) -> bool {
-    let (host, tree) = (host.to_ascii_lowercase(), tree.to_ascii_lowercase());
+    let host = host.to_ascii_lowercase();
+    let tree = tree.to_ascii_lowercase();
     match host.strip_suffix(&tree) {
         None => false,
         Some(rest) => {

@@ -66,7 +66,8 @@ impl<T: Send + Sync + 'static> Reloading<T> {
 
     /// Reads the files now, on the calling thread, so that there is a value even if they become invalid before the first check.
     pub(crate) fn loaded(self: Arc<Self>) -> Result<Arc<Self>, Error> {
-        let (stamps, good) = (self.stamps(), (self.read)()?);
+        let stamps = self.stamps();
+        let good = (self.read)()?;
         self.state.lock().stamps = Some(stamps);
         self.state.lock().good = Some(Arc::new(good));
         Ok(self)
@@ -133,7 +134,8 @@ impl<T: Send + Sync + 'static> Reloading<T> {
 
     /// Starts the thread that checks the files. It exits when this value is dropped.
     fn start_thread(self: &Arc<Self>) -> Option<Requests> {
-        let (this, (sender, requests)) = (Arc::downgrade(self), mpsc::channel());
+        let this = Arc::downgrade(self);
+        let (sender, requests) = mpsc::channel();
         let serve = move || {
             while let (Ok(_first), Some(this)) = (requests.recv(), this.upgrade()) {
                 let _others: Vec<_> = requests.try_iter().collect();
@@ -211,7 +213,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("f");
         let reads = Arc::new(AtomicUsize::new(0));
-        let (path, count) = (file.clone(), Arc::clone(&reads));
+        let path = file.clone();
+        let count = Arc::clone(&reads);
         let text = Reloading::new(vec![file.clone()], move || {
             count.fetch_add(1, Ordering::Relaxed);
             fs::read_to_string(&path).map_err(|error| Error::file(&path, error))
@@ -244,7 +247,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_last_value_is_used_while_a_read_hangs() {
-        let (file, (results, read)) = (tempfile::NamedTempFile::new().unwrap(), mpsc::sync_channel(1));
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let (results, read) = mpsc::sync_channel(1);
         let read = Mutex::new(read);
         results.send("old").unwrap();
         let value = Reloading::new(vec![file.path().into()], move || Ok(read.lock().recv().unwrap()));

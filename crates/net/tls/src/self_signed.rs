@@ -28,7 +28,8 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Settings,
             "selfSignedCertValidity is invalid,it should be greater than 0".to_owned(),
         ));
     }
-    let (cert, key) = (dir.join("cert.pem"), dir.join("key.pem"));
+    let cert = dir.join("cert.pem");
+    let key = dir.join("key.pem");
     if !(cert.exists() && key.exists()) {
         // The directory is private, because it holds a key.
         let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);

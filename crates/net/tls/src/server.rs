@@ -251,7 +251,8 @@ async fn read_hello(socket: Socket) -> Result<StartHandshake<Socket>, String> {
 pub async fn close(mut connection: impl AsyncRead + AsyncWrite + Unpin) {
     const MOST: u64 = 64 * 1024;
     if let Ok(Ok(())) = timeout(CLOSE_TIMEOUT, connection.shutdown()).await {
-        let (mut rest, mut ignored) = (connection.take(MOST), vec![0; 4096]);
+        let mut rest = connection.take(MOST);
+        let mut ignored = vec![0; 4096];
         while let Ok(Ok(1..)) = timeout(CLOSE_TIMEOUT, rest.read(&mut ignored)).await {}
     }
 }

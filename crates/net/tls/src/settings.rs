@@ -113,11 +113,13 @@ impl Settings {
             |file: &Option<PathBuf>| file.as_ref().map_or(String::new(), |file| file.display().to_string());
         let refuse = |words: String| Err(Error::Settings(words));
         if self.cert_file.is_none() || self.key_file.is_none() {
-            let (key, cert) = (name(&self.key_file), name(&self.cert_file));
+            let key = name(&self.key_file);
+            let cert = name(&self.cert_file);
             return refuse(format!("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]"));
         }
         if self.client_cert_file.is_some() != self.client_key_file.is_some() {
-            let (key, cert) = (name(&self.client_key_file), name(&self.client_cert_file));
+            let key = name(&self.client_key_file);
+            let cert = name(&self.client_cert_file);
             return refuse(format!(
                 "ClientKeyFile and ClientCertFile must both be present or both absent: key: {key}, cert: {cert}]"
             ));

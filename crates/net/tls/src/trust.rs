@@ -196,7 +196,8 @@ impl<'a> Search<'a> {
     /// Extends a chain to a trusted certificate. True if a valid one was found.
     fn extend_chain(&mut self, chain: &mut Vec<&'a Certificate>) -> bool {
         let Some(child) = chain.last().copied() else { return false };
-        let (roots, others) = (self.roots, self.others);
+        let roots = self.roots;
+        let others = self.others;
         let parents = roots.iter().map(|root| (root, true)).chain(others.iter().map(|other| (other, false)));
         for (parent, is_root) in parents.filter(|(parent, _)| parent.subject == child.issuer) {
             // CAs may have signed each other, so skip any that would close a cycle.

@@ -48,7 +48,8 @@ impl Rules {
         let trust = material::trusted_cas(file)?;
         // As in Go, the names of the system's CAs are not sent: there are too many.
         let names = if file.is_some() { trust.names() } else { Vec::new() };
-        let (common_names, hosts) = (settings.allowed_cns.clone(), settings.allowed_hostnames.clone());
+        let common_names = settings.allowed_cns.clone();
+        let hosts = settings.allowed_hostnames.clone();
         Ok(Rules { trust, names, common_names, hosts, revoked })
     }
 

@@ -391,7 +391,9 @@ mod tests {
         let (mut far, near) = tokio::io::duplex(size);
         let sent = sent.to_vec();
         let sending = tokio::spawn(async move { far.write_all(&sent).await });
-        let (mut near, mut all, mut piece) = (CorrectedAuthority::new(near), Vec::new(), vec![0; room]);
+        let mut near = CorrectedAuthority::new(near);
+        let mut all = Vec::new();
+        let mut piece = vec![0; room];
         loop {
             match near.read(&mut piece).await.unwrap() {
                 0 => break,
@@ -409,7 +411,8 @@ mod tests {
             let data = frame(DATA, b"\x41\x04/run");
             [PREFACE, &frame(4, b""), &head, &data, &head, &head, &data].concat()
         };
-        let (sent, expected) = (connection(b"/run"), connection(b"XXXX"));
+        let sent = connection(b"/run");
+        let expected = connection(b"XXXX");
         for size in (1..60).chain([sent.len()]) {
             for room in [1, 7, 4096] {
                 assert_eq!(passed(&sent, size, room).await, expected, "{size} {room}");

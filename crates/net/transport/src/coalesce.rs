@@ -40,7 +40,8 @@ impl<T: AsyncWrite + Unpin> Coalesced<T> {
         loop {
             let held = &self.held[self.sent..];
             let pieces = [IoSlice::new(held), IoSlice::new(next)];
-            let (before, all) = (held.len(), held.len() + next.len());
+            let before = held.len();
+            let all = held.len() + next.len();
             if all == 0 {
                 return Poll::Ready(Ok(0));
             }
@@ -77,7 +78,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Coalesced<T> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let (held, capacity) = (self.held.len(), self.held.capacity());
+        let held = self.held.len();
+        let capacity = self.held.capacity();
         self.skips_flush = bytes.len() >= LONG_PAYLOAD && held + bytes.len() <= MAX_HELD;
         if held + bytes.len() <= MAX_HELD {
             if held + bytes.len() > capacity.max(MAX_KEPT / 2) {
@@ -209,7 +211,8 @@ mod tests {
             let all: Vec<u8> = (0..60_000_u32).map(|number| (number % 251) as u8).collect();
             let sent = all.clone();
             let writer = tokio::spawn(async move {
-                let (mut rest, mut length) = (&sent[..], 1);
+                let mut rest = &sent[..];
+                let mut length = 1;
                 while !rest.is_empty() {
                     let (piece, after) = rest.split_at(rest.len().min(length));
                     near.write_all(piece).await.unwrap();

@@ -228,7 +228,8 @@ async fn serve(
 
 /// Reads HTTP/2's preface, or until the bytes differ from it.
 async fn read_preface(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
-    let (mut first, mut length) = ([0; PREFACE.len()], 0);
+    let mut first = [0; PREFACE.len()];
+    let mut length = 0;
     while length < first.len() && PREFACE.starts_with(&first[..length]) {
         match socket.read(&mut first[length..]).await? {
             0 => break,

@@ -114,7 +114,8 @@ mod tests {
             bytes.extend(vec![kind; length.into()]);
         }
         for size in 1..bytes.len() {
-            let (mut frames, mut kinds) = (Frames::default(), Vec::new());
+            let mut frames = Frames::default();
+            let mut kinds = Vec::new();
             for piece in bytes.chunks(size) {
                 frames.scan(piece, |head, payload| {
                     assert!(piece[payload].iter().all(|byte| *byte == head.kind));

@@ -24,7 +24,9 @@ pub fn hpack(input: &[u8]) {
     let Some((size, mut rest)) = input.split_first() else { return };
     let size = usize::from(*size) + 1;
     check_text(&rest[..rest.len().min(126)], size);
-    let (mut frames, mut stream, mut kind) = (Vec::new(), 1, HEADERS);
+    let mut frames = Vec::new();
+    let mut stream = 1;
+    let mut kind = HEADERS;
     while let [flags, length, after @ ..] = rest {
         let payload;
         (payload, rest) = after.split_at(after.len().min(usize::from(*length)));
@@ -80,7 +82,8 @@ fn corrected(frames: &[Vec<u8>], size: usize) -> Vec<Vec<u8>> {
 }
 
 fn read_all(mut reader: impl AsyncRead + Unpin, size: usize) -> Vec<u8> {
-    let (mut all, mut piece) = (Vec::new(), vec![0; size]);
+    let mut all = Vec::new();
+    let mut piece = vec![0; size];
     while let Some(Ok(length @ 1..)) = reader.read(&mut piece).now_or_never() {
         all.extend(&piece[..length]);
     }

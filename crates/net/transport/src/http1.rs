@@ -41,8 +41,8 @@ pub(crate) async fn serve(
         if request.version() == Version::HTTP_11 {
             request.extensions_mut().insert(chunk.clone());
         }
-        let (open, is_long) =
-            (in_flight.begin_request(&mut request), head_bytes(request.uri(), request.headers()) > MAX_READ);
+        let open = in_flight.begin_request(&mut request);
+        let is_long = head_bytes(request.uri(), request.headers()) > MAX_READ;
         let page = handler::page(
             handler.clone(),
             Arc::clone(&client),

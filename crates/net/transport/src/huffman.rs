@@ -30,7 +30,10 @@ struct Table {
 }
 
 const TABLE: Table = {
-    let (mut bytes, mut counts, mut at, mut length) = ([0; 256], [0; LONGEST + 1], 0, 0);
+    let mut bytes = [0; 256];
+    let mut counts = [0; LONGEST + 1];
+    let mut at = 0;
+    let mut length = 0;
     while length <= LONGEST {
         let mut byte = 0;
         while byte < 256 {
@@ -55,7 +58,10 @@ pub(crate) const fn length(byte: u8) -> usize {
 pub(crate) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(encoded.len() * 8 / 5);
     // `code` and `length` are the bits read of the current symbol. `first` is the first code of that length, and `at` is the index of its byte in `TABLE.bytes`.
-    let (mut code, mut length, mut first, mut at) = (0_u32, 0, 0_u32, 0_u32);
+    let mut code = 0_u32;
+    let mut length = 0;
+    let mut first = 0_u32;
+    let mut at = 0_u32;
     for bit in encoded.iter().flat_map(|byte| (0..8).rev().map(move |shift| byte >> shift & 1)) {
         code = code << 1 | u32::from(bit);
         first <<= 1;
@@ -78,7 +84,9 @@ pub(crate) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
 
 /// Encodes a text.
 pub(crate) fn encode(text: &[u8]) -> Vec<u8> {
-    let (mut encoded, mut pending, mut bits) = (Vec::with_capacity(text.len()), 0_u64, 0);
+    let mut encoded = Vec::with_capacity(text.len());
+    let mut pending = 0_u64;
+    let mut bits = 0;
     for byte in text {
         bits += length(*byte);
         pending = pending << length(*byte) | u64::from(code(*byte));
@@ -95,7 +103,8 @@ pub(crate) fn encode(text: &[u8]) -> Vec<u8> {
 
 /// The Huffman code of a byte, in the lowest bits.
 fn code(byte: u8) -> u32 {
-    let (mut first, mut at) = (0, 0);
+    let mut first = 0;
+    let mut at = 0;
     for shorter in &TABLE.counts[..length(byte)] {
         first = (first + shorter) << 1;
         at += *shorter as usize;

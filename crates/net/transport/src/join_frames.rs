@@ -58,9 +58,11 @@ impl Joiner {
     /// Joins the `frames` in `bytes`, which are in their order there. Returns how many bytes are left.
     pub(crate) fn join(&mut self, bytes: &mut [u8], frames: &mut [Small]) -> usize {
         // The buffer is compacted in place: `from` is the read position, and `to` is the write position.
-        let (mut from, mut to) = (0, 0);
+        let mut from = 0;
+        let mut to = 0;
         for run in frames.chunk_by_mut(|one, next| one.payload.end == next.start()) {
-            let (start, end) = (run[0].start(), run[run.len() - 1].payload.end);
+            let start = run[0].start();
+            let end = run[run.len() - 1].payload.end;
             if run.len() == 1 && !run[0].payload.is_empty() {
                 self.empty = 0;
                 continue;
@@ -128,7 +130,8 @@ mod tests {
     }
 
     fn join(joiner: &mut Joiner, frames: &[Vec<u8>]) -> Vec<u8> {
-        let (mut bytes, mut small) = (frames.concat(), Vec::new());
+        let mut bytes = frames.concat();
+        let mut small = Vec::new();
         Frames::default().scan(&bytes, |head, payload| small.extend(joiner.find(head, &payload)));
         let length = joiner.join(&mut bytes, &mut small);
         bytes.truncate(length);

@@ -142,7 +142,8 @@ async fn cpu(length: Duration, spare: Option<usize>) -> Response<Bytes> {
     };
     let Some(exclusive) = Exclusive::take() else { return refused("cpu profiling already in use") };
     let running = Running { guard: sample_stacks(spare), _exclusive: exclusive };
-    let (began, before) = (SystemTime::now(), ThreadTimes::now());
+    let began = SystemTime::now();
+    let before = ThreadTimes::now();
     tokio::time::sleep(length).await;
     let used = ThreadTimes::now().since(&before);
     // Looking up names in the debugging information is slow.
@@ -251,7 +252,8 @@ fn of_stacks(stacks: Vec<Stack>) -> Profile {
     let mut strings = Numbered::new();
     // The format requires the empty string first.
     strings.of(String::new());
-    let (mut functions, mut locations) = (Numbered::new(), Numbered::new());
+    let mut functions = Numbered::new();
+    let mut locations = Numbered::new();
     let period = 1_000_000_000 / i64::from(FREQUENCY);
     let samples = stacks.into_iter().map(|(frames, count)| {
         let location_id = frames.into_iter().map(|frame| locations.of(frame) as u64 + 1).collect();
@@ -277,7 +279,8 @@ fn of_stacks(stacks: Vec<Stack>) -> Profile {
         r#type: strings.of(kind.to_owned()) as i64,
         unit: strings.of(unit.to_owned()) as i64,
     };
-    let (samples, cpu) = (kind("samples", "count"), kind("cpu", "nanoseconds"));
+    let samples = kind("samples", "count");
+    let cpu = kind("cpu", "nanoseconds");
     Profile {
         sample_type: vec![samples, cpu],
         sample,
@@ -449,7 +452,8 @@ mod tests {
             std::thread::Builder::new().name(name.to_owned()).spawn(run).unwrap()
         };
         let busy = until_stopped("computes", Box::new(spin_for_the_profile));
-        let (mut zeros, mut room) = (std::fs::File::open("/dev/zero").unwrap(), vec![0; 1 << 20]);
+        let mut zeros = std::fs::File::open("/dev/zero").unwrap();
+        let mut room = vec![0; 1 << 20];
         let in_kernel = until_stopped("reads", Box::new(move || zeros.read_exact(&mut room).unwrap()));
         let request = |spare| serve("/profile", Some("1"), Some(spare));
         let small = runtime.block_on(request(80 << 20));

@@ -73,7 +73,9 @@ async fn room_once_blocked(
     bytes: usize,
 ) -> Result<Permit, Overloaded> {
     let client = Client { connection: connection.clone(), user: String::new(), class: Class::Normal };
-    let (own, mut buffered, mut ticks) = (connection.arrivals(), None, 0);
+    let own = connection.arrivals();
+    let mut buffered = None;
+    let mut ticks = 0;
     loop {
         // Bytes that arrive for this waiting request are progress too: a slow link can be busy for long with filling the windows of such requests.
         if buffered.replace(body.buffered()) != buffered {
@@ -118,7 +120,9 @@ pub struct Upload {
 impl Upload {
     /// An upload on this connection, into this memory.
     pub fn new(budget: Budget, connection: Connection, memory: &Permit) -> Upload {
-        let (is_shared, began, stall) = (memory.is_shared(), Instant::now(), Stall::default());
+        let is_shared = memory.is_shared();
+        let began = Instant::now();
+        let stall = Stall::default();
         let mut upload = Upload { budget, connection, is_shared, began, arrived: 0, stall, received: 0 };
         upload.count(|arrivals| arrivals.open.fetch_add(1, Relaxed));
         upload.progress(0);

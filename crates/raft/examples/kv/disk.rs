@@ -62,7 +62,8 @@ impl Disk {
     /// Creates the file, or replaces it. After a crash there is either the old one or the new one.
     pub fn create(directory: &Path, contents: Contents) -> io::Result<Disk> {
         fs::create_dir_all(directory)?;
-        let (path, temporary) = (directory.join("state"), directory.join("state.new"));
+        let path = directory.join("state");
+        let temporary = directory.join("state.new");
         let mut parts = Vec::new();
         if let Some(snapshot) = &contents.snapshot {
             put(&mut parts, SNAPSHOT, &snapshot.encode());
@@ -117,7 +118,8 @@ fn put(parts: &mut Vec<u8>, kind: u8, bytes: &[u8]) {
 }
 
 fn frame(parts: &[u8]) -> Vec<u8> {
-    let (length, checksum) = (parts.len() as u32, crc32c::crc32c(parts));
+    let length = parts.len() as u32;
+    let checksum = crc32c::crc32c(parts);
     [&length.to_le_bytes()[..], &checksum.to_le_bytes(), parts].concat()
 }
 

@@ -65,8 +65,9 @@ impl Options {
     pub fn parse(mut words: impl Iterator<Item = String>) -> Result<Options, Box<dyn Error + Send + Sync>> {
         let mut next =
             |what| words.next().ok_or(format!("{what} is missing: ID ADDRESS DIRECTORY [ID=ADDRESS,...]"));
-        let (id, address, directory) =
-            (next("the id")?.parse()?, next("the address")?, next("the directory")?);
+        let id = next("the id")?.parse()?;
+        let address = next("the address")?;
+        let directory = next("the directory")?;
         let mut founders = BTreeMap::new();
         for founder in next("").unwrap_or_default().split(',').filter(|founder| !founder.is_empty()) {
             let (id, address) = founder.split_once('=').ok_or("a founder is ID=ADDRESS")?;

@@ -99,7 +99,8 @@ impl Node {
             None => (SnapshotMeta::default(), Machine::default()),
         };
         let random = RandomState::new().build_hasher().finish();
-        let (applied, conf_state) = ((meta.index, meta.term), meta.conf_state.clone());
+        let applied = (meta.index, meta.term);
+        let conf_state = meta.conf_state.clone();
         let restored = Restored { hard_state, snapshot: meta, entries, applied: applied.0 };
         let mut config = Config::new(NodeId(options.id), random);
         // Memory has the same entries as the disk. Followers that need older ones get a snapshot.

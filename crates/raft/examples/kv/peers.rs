@@ -82,7 +82,8 @@ struct Sender {
 impl Sender {
     async fn run(self, mut waiting: queue::Receiver<Message>) {
         while let Some(message) = waiting.recv().await {
-            let (to, is_snapshot) = (message.to, matches!(message.body, Body::Snapshot(_)));
+            let to = message.to;
+            let is_snapshot = matches!(message.body, Body::Snapshot(_));
             let arrived = self.post(&message).await;
             // This fails only while the member stops.
             let _ = match is_snapshot {

@@ -208,7 +208,9 @@ impl<'a> RawMessage<'a> {
         if self.context.len() > CONTEXT_BYTES {
             return Err(DecodeError::Senseless("the context is too long"));
         }
-        let (to, from, term) = (NodeId(self.to), NodeId(self.from), Term(self.term));
+        let to = NodeId(self.to);
+        let from = NodeId(self.from);
+        let term = Term(self.term);
         let body = self.body()?;
         // Proposals and read requests are valid in any term.
         let outside_terms = matches!(body, Body::Propose { .. } | Body::ReadIndex { .. });
@@ -219,7 +221,9 @@ impl<'a> RawMessage<'a> {
     }
 
     fn body(self) -> Result<Body, DecodeError> {
-        let (index, log_term, commit) = (Index(self.index), Term(self.log_term), Index(self.commit));
+        let index = Index(self.index);
+        let log_term = Term(self.log_term);
+        let commit = Index(self.commit);
         let transfer = self.context == CAMPAIGN_TRANSFER;
         let request = VoteRequest { last_index: index, last_term: log_term, transfer };
         let reply = VoteReply { reject: self.reject, commit: index, commit_term: log_term };

@@ -137,7 +137,9 @@ fn messages_of_all_etcd_versions_are_decoded() {
     let append =
         read(format!("08 03 10 02 18 01 20 05 28 05 30 07 3a 09 08 00 10 05 18 08 22 01 78 40 06 {none}"));
     let entries = vec![entry(5, 8, EntryKind::Normal, b"x")];
-    let (prev_index, prev_term, commit) = (Index(7), Term(5), Index(6));
+    let prev_index = Index(7);
+    let prev_term = Term(5);
+    let commit = Index(6);
     assert_eq!(append, Ok(message(5, Body::Append { prev_index, prev_term, entries, commit })));
     // 3.6 and later have fields of their own for writes to their log.
     let grant = read(format!("08 12 10 02 18 01 20 05 28 00 30 00 40 00 {none} 68 00 72 00"));
@@ -291,7 +293,8 @@ impl Rng {
 
     /// Small and large numbers are equally likely.
     fn number(&mut self) -> u64 {
-        let (high, low) = (self.below(1 << 31), self.below(1 << 31));
+        let high = self.below(1 << 31);
+        let low = self.below(1 << 31);
         (high << 31 | low) >> self.below(62)
     }
 
@@ -338,7 +341,8 @@ impl Rng {
                 Body::Propose { entries: entries.collect() }
             }
             _ => {
-                let (prev_index, prev_term) = (self.number(), self.below(term));
+                let prev_index = self.number();
+                let prev_term = self.below(term);
                 let mut last = prev_term.max(1);
                 let entries = (1..=self.below(5)).map(|at| {
                     last += self.below(term - last + 1);
@@ -362,7 +366,8 @@ fn random_messages_are_decoded_as_encoded() {
         let term = rng.number().max(1);
         let body = rng.body(term);
         let outside_terms = matches!(body, Body::Propose { .. } | Body::ReadIndex { .. });
-        let (to, from) = (NodeId(rng.number().max(1)), NodeId(u64::MAX - rng.number()));
+        let to = NodeId(rng.number().max(1));
+        let from = NodeId(u64::MAX - rng.number());
         let message = Message { to, from, term: Term(if outside_terms { 0 } else { term }), body };
         assert_eq!(Message::decode(&message.encode()), Ok(message));
     }

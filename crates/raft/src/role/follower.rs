@@ -274,7 +274,8 @@ impl Follower {
 
 impl State {
     fn step_snapshot(&mut self, from: NodeId, snapshot: Snapshot) {
-        let (index, term) = (snapshot.meta.index, snapshot.meta.term);
+        let index = snapshot.meta.index;
+        let term = snapshot.meta.term;
         if self.accept_snapshot(snapshot) {
             return self.promise(from, Body::AppendResponse { index, reject: None });
         }

@@ -338,7 +338,9 @@ impl Leader {
     }
 
     fn confirm_reads(&mut self, state: &mut State) {
-        let (me, newest, progress) = (state.config.id, self.reads.newest(), &self.progress);
+        let me = state.config.id;
+        let newest = self.reads.newest();
+        let progress = &self.progress;
         let echoed = |id| match id == me {
             true => newest,
             // Planted: read-without-round.
@@ -357,7 +359,8 @@ impl Leader {
             let verdict = verdict_jointly(state.membership.sides(), has_echoed);
             assert!(verdict == Verdict::Won, "no quorum has responded to the confirmed round {confirmed}");
         }
-        let (reads, messages) = (&mut state.out.reads, &mut state.out.messages);
+        let reads = &mut state.out.reads;
+        let messages = &mut state.out.messages;
         let term = state.term;
         let commit = state.log.commit();
         assert!(
@@ -409,7 +412,8 @@ impl Leader {
 impl State {
     /// Appends an empty entry, which no limit refuses.
     pub(crate) fn append_empty(&mut self) {
-        let (term, index) = (self.term, self.log.last().next());
+        let term = self.term;
+        let index = self.log.last().next();
         self.log.push(Entry { term, index, kind: EntryKind::Normal, data: Arc::new([]) });
     }
 }

@@ -15,7 +15,9 @@ use crate::types::{Entry, Index, NodeId, Snapshot, Term};
 impl Leader {
     /// Sends appends to all followers whose window has room.
     pub(crate) fn replicate(&mut self, state: &mut State) {
-        let (me, term, log) = (state.config.id, state.term, &state.log);
+        let me = state.config.id;
+        let term = state.term;
+        let log = &state.log;
         let limits = &state.config.limits;
         let window = WindowLimit { messages: limits.window_messages, bytes: limits.window_bytes };
         for (id, progress) in &mut self.progress {
@@ -45,7 +47,9 @@ impl Leader {
                         progress.await_snapshot(log.applied());
                         state.out.snapshots_wanted.push(*id);
                     } else if progress.active && progress.has_room(window) && progress.reading.is_none() {
-                        let (after, upto, bytes) = (progress.next_read(), log.begin(), limits.append_bytes);
+                        let after = progress.next_read();
+                        let upto = log.begin();
+                        let bytes = limits.append_bytes;
                         progress.reading = Some(after);
                         state.out.log_reads.push(LogRead { to: *id, after, upto, bytes });
                     }
@@ -67,7 +71,8 @@ impl Leader {
     /// Sends heartbeats to all, with the number of the present read round. The commit index in them covers only entries
     /// that the receiver is known to have: its others may differ from the leader's.
     pub(crate) fn broadcast_heartbeat(&mut self, state: &mut State) {
-        let (me, term) = (state.config.id, state.term);
+        let me = state.config.id;
+        let term = state.term;
         // A new heartbeat supersedes those that are still queued. Several ticks, or read rounds, may have passed since the last `ready`.
         let is_superseded = |message: &crate::Message| {
             matches!(message.body, Body::Heartbeat { .. }) && self.progress.contains_key(&message.to)
@@ -154,7 +159,9 @@ impl Leader {
         prev: (Index, Term),
         entries: Vec<Entry>,
     ) {
-        let (me, term, commit) = (state.config.id, state.term, state.log.commit());
+        let me = state.config.id;
+        let term = state.term;
+        let commit = state.log.commit();
         let known = state.log.term(prev.0).is_some();
         let limits = &state.config.limits;
         let window = WindowLimit { messages: limits.window_messages, bytes: limits.window_bytes };
@@ -180,7 +187,8 @@ impl Leader {
     }
 
     pub(crate) fn send_snapshot(&mut self, state: &mut State, to: NodeId, snapshot: Snapshot) {
-        let (index, term) = (snapshot.meta.index, snapshot.meta.term);
+        let index = snapshot.meta.index;
+        let term = snapshot.meta.term;
         let known = state.log.term(index);
         let Some(progress) = self.progress.get_mut(&to) else { return };
         let Flow::Snapshot { sent, ticks } = &mut progress.flow else { return };

@@ -407,7 +407,8 @@ impl<M: Member> World<M> {
 
     /// Compares the state with that of other members, and of earlier processes of this one, at the same index.
     fn check_state(&mut self, id: NodeId, member: &mut M) -> Result<(), String> {
-        let (applied, state) = (member.raft().status().applied, member.state());
+        let applied = member.raft().status().applied;
+        let state = member.state();
         let (first, expected) = self.states.entry(applied).or_insert_with(|| (id, state.clone()));
         if *expected == state {
             return Ok(());

@@ -120,7 +120,8 @@ pub(crate) struct Files(Vec<(PathBuf, Vec<u8>)>);
 
 impl Files {
     pub(crate) fn read(directory: &Path) -> io::Result<Files> {
-        let (mut files, mut directories) = (Vec::new(), vec![PathBuf::new()]);
+        let mut files = Vec::new();
+        let mut directories = vec![PathBuf::new()];
         while let Some(below) = directories.pop() {
             for found in fs::read_dir(directory.join(&below))? {
                 let found = found?;

@@ -75,7 +75,8 @@ impl Cluster {
         let mut config = Config::new(id, id.0 * 1000);
         tune(&mut config);
         config.static_bootstrap = true;
-        let (applied, conf_state) = (disk.snapshot.index, disk.snapshot.conf_state.clone());
+        let applied = disk.snapshot.index;
+        let conf_state = disk.snapshot.conf_state.clone();
         let raft = Raft::new(config.clone(), restored(&disk, applied, &conf_state)).unwrap();
         let member = Member {
             raft,

@@ -89,7 +89,8 @@ impl Flushed {
         let backend =
             Backend::open(Storage::File(dir.path().join("db")), backend::Options::default()).unwrap();
         let stop = Arc::new(AtomicBool::new(false));
-        let (stopped, handle) = (Arc::clone(&stop), backend.clone());
+        let stopped = Arc::clone(&stop);
+        let handle = backend.clone();
         let flusher = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
                 handle.wait_for_work(Duration::from_millis(100));

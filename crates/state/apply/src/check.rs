@@ -33,7 +33,8 @@ pub fn range(request: &RangeRequest) -> Result<(), Rejection> {
 /// Those of [`range`], then [`Rejection::StreamOrder`], [`Rejection::StreamFilter`].
 pub fn range_stream(request: &RangeRequest) -> Result<(), Rejection> {
     range(request)?;
-    let (order, target) = (request.sort_order(), request.sort_target());
+    let order = request.sort_order();
+    let target = request.sort_target();
     if order != SortOrder::None && (target, order) != (SortTarget::Key, SortOrder::Ascend) {
         return Err(Rejection::StreamOrder);
     }
@@ -260,7 +261,8 @@ mod tests {
             }
             for op in ops {
                 let Some(Request::RequestTxn(nested)) = &op.request else { continue };
-                let (then, other) = (Naive::of(&nested.success)?, Naive::of(&nested.failure)?);
+                let then = Naive::of(&nested.success)?;
+                let other = Naive::of(&nested.failure)?;
                 let before = all.puts.clone();
                 for key in then.puts.iter().chain(&other.puts) {
                     if before.contains(key) || all.deletes(key) {
@@ -337,7 +339,8 @@ mod tests {
         let put =
             |key: &'static str| Request::RequestPut(PutRequest { key: key.into(), ..PutRequest::default() });
         let delete = |key: &'static str, range_end: &'static str| {
-            let (key, range_end) = (key.into(), range_end.into());
+            let key = key.into();
+            let range_end = range_end.into();
             Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
         };
         let check = |requests: [Request; 2]| {

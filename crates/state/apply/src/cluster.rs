@@ -248,7 +248,8 @@ impl Cluster {
             ChangeError::Rejected(rejection) => rejection,
             ChangeError::NotUnderstood(what) => Rejection::Unsupported(what),
         })?;
-        let (before, after) = (self.count_learners(), after.count_learners());
+        let before = self.count_learners();
+        let after = after.count_learners();
         if after > before && after > max_learners { Err(Rejection::TooManyLearners) } else { Ok(()) }
     }
 

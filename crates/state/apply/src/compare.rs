@@ -39,7 +39,8 @@ fn holds(reader: &impl Reader, compare: &Compare) -> Result<bool, ReadFailure> {
     };
     let mut is_first = true;
     if !needs_value {
-        let (number, accepted) = (number(compare), accepted(compare));
+        let number = number(compare);
+        let accepted = accepted(compare);
         let all = reader.all_keys(&remaining, |info| {
             is_first = false;
             let numbers = [info.version, info.create_revision, info.mod_revision.main, info.lease];

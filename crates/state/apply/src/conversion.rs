@@ -204,7 +204,8 @@ impl Membership {
         let Some(conf_state) = stored.conf_state.as_ref().filter(|_| self.changed_in.is_some()) else {
             return Ok(self);
         };
-        let (replayed, recorded) = (describe(&self.cluster.conf_state), describe(conf_state));
+        let replayed = describe(&self.cluster.conf_state);
+        let recorded = describe(conf_state);
         // A restore writes the entries of the initial members and the rows, but leaves the old cluster's configuration.
         let is_restored = self.changed_in == Some(Term(1)) && replayed == describe(&stored.rows.conf_state);
         if replayed == recorded || is_restored {

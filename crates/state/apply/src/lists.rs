@@ -138,7 +138,8 @@ impl LongBody {
 
     /// The response with the records of each list in its slot.
     fn filled(mut self, records: Vec<Vec<KeyValue>>) -> Body {
-        let (mut lists, mut slots) = (self.lists.iter().map(|(slot, _)| *slot).zip(records).peekable(), 0..);
+        let mut lists = self.lists.iter().map(|(slot, _)| *slot).zip(records).peekable();
+        let mut slots = 0..;
         let mut next = || {
             let slot = slots.next();
             lists.next_if(|(at, _)| Some(*at) == slot).map_or_else(Vec::new, |(_, records)| records)

@@ -102,11 +102,13 @@ impl Machine {
         let mut users = load_authentication(&backend)?;
         let ops = users.take_ops();
         let auth = Auth::new(users, options.token_ttl);
-        let (cluster, alarms) = (Cluster::load(&backend)?, Alarms::load(&backend)?);
+        let cluster = Cluster::load(&backend)?;
+        let alarms = Alarms::load(&backend)?;
         let consistent = backend.consistent();
         let applied = (Index(consistent.index), Term(consistent.term));
         let last_request = backend.log_position()?.last_request;
-        let (sums, state_sum) = (Sums::default(), StateSum::load(&backend)?);
+        let sums = Sums::default();
+        let state_sum = StateSum::load(&backend)?;
         sums.begin(applied.0, state_sum.at(writer.current_revision()));
         let shared = Shared {
             store: store.clone(),
@@ -248,7 +250,8 @@ impl Machine {
 
     fn apply_request(&mut self, entry: &Entry, now: Duration) -> Result<Applied, Failure> {
         let request = command::read(&entry.data).map_err(|what| not_understood(entry, what))?;
-        let (id, op) = (request.id, request.command.op());
+        let id = request.id;
+        let op = request.command.op();
         let applied = self.execute(request, now)?;
         self.last_request = Some(id);
         Ok(Applied { op, ..applied })

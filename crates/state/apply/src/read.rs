@@ -133,7 +133,8 @@ impl Reader for Pinned<'_> {
 
 /// The query for a request.
 pub fn query(request: &RangeRequest) -> RangeQuery {
-    let (target, order) = (request.sort_target(), request.sort_order());
+    let target = request.sort_target();
+    let order = request.sort_order();
     let by_key = target == SortTarget::Key && order != SortOrder::Descend;
     RangeQuery {
         range: KeyRange::from_request(&request.key, &request.range_end),

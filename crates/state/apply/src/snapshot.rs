@@ -227,12 +227,15 @@ pub fn prepare<'a, 'b>(
 /// # Errors
 /// Those of [`prepare`].
 pub fn load(incoming: Incoming<'_>, meta: SnapshotMeta) -> Result<Prepared<'_>, Failure> {
-    let (cluster, alarms) = (Cluster::load(&incoming)?, Alarms::load(&incoming)?);
+    let cluster = Cluster::load(&incoming)?;
+    let alarms = Alarms::load(&incoming)?;
     cluster.version.as_deref().map_or(Ok(()), cluster::check_version).map_err(|what| {
-        let (index, term) = (meta.index, meta.term);
+        let index = meta.index;
+        let term = meta.term;
         Failure::NotUnderstood { index, term, what }
     })?;
-    let (users, leases) = (load_authentication(&incoming)?, load_leases(&incoming)?);
+    let users = load_authentication(&incoming)?;
+    let leases = load_leases(&incoming)?;
     let state_sum = StateSum::load(&incoming)?;
     let store = mvcc::Prepared::new(incoming).map_err(Failure::Store)?;
     Ok(Prepared { meta, store, cluster, alarms, users, leases, state_sum })

@@ -165,7 +165,8 @@ impl<'a> CommandTxn<'a> {
             request.lease
         };
         let before = self.txn.put(request.key.clone(), value, lease);
-        let (from, to) = (LeaseId(before.map_or(0, |info| info.lease)), LeaseId(lease));
+        let from = LeaseId(before.map_or(0, |info| info.lease));
+        let to = LeaseId(lease);
         record_move(&mut self.moves, self.txn.changes() - 1, from, to);
         Ok(PutResponse { header: header(self.txn.revision()), prev_kv: None })
     }
@@ -194,7 +195,8 @@ impl<'a> CommandTxn<'a> {
     ) -> Result<DeleteRangeResponse, Failure> {
         let range = KeyRange::from_request(&request.key, &request.range_end);
         self.list_previous(request.prev_kv.then(|| range.clone()))?;
-        let (mut at, base) = (self.txn.changes(), self.txn.base_revision());
+        let mut at = self.txn.changes();
+        let base = self.txn.base_revision();
         let deleted = self.txn.delete_range(&range, |key, info| {
             // A key that this command has put must not be detached at once, since its earlier recorded move has to be applied first.
             if self.moves.len() < MAX_RECORDED_MOVES || info.mod_revision.main > base {

@@ -102,7 +102,8 @@ impl UndecidedConfChanges {
             return None;
         }
         let change = read_change(&entry.data).ok()?;
-        let (id, learners) = (change.change.node.0, cluster.count_learners());
+        let id = change.change.node.0;
+        let learners = cluster.count_learners();
         let may_be_full = learners > 0 || self.has_promoted || !allows_one;
         match change.change.kind {
             ChangeKind::AddLearnerNode if may_be_full && cluster.clone().change(&change).is_ok() => {

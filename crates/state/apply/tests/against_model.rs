@@ -138,7 +138,8 @@ fn run(seed: u64) {
                 pair.read_only(&TxnRequest { compare, success: vec![ops(), ops()], failure: vec![ops()] });
             }
             14 | 15 => {
-                let (id, ttl) = (1 + rng.below(4) as i64, 60);
+                let id = 1 + rng.below(4) as i64;
+                let ttl = 60;
                 let lease_grant = Some(LeaseGrantRequest { id, ttl });
                 let applied =
                     pair.test_member().request(InternalRaftRequest { lease_grant, ..Default::default() });

@@ -366,7 +366,8 @@ fn users_survive_a_restart_and_come_with_a_snapshot() {
 #[test]
 fn users_read_while_a_snapshot_is_installed() {
     let write = || Entry { put: Some(put("c")), ..Default::default() };
-    let (mut source, mut other) = (test_member(), test_member());
+    let mut source = test_member();
+    let mut other = test_member();
     assert!(!of(&mut other, "ann", write()).starts_with("error"));
     let shared = other.shared.clone();
     std::thread::scope(|scope| {
@@ -374,7 +375,8 @@ fn users_read_while_a_snapshot_is_installed() {
         scope.spawn(move || {
             while stopped.try_recv() == Err(mpsc::TryRecvError::Empty) {
                 let caller = Caller { user: "ann".into(), revision: shared.auth.revision() };
-                let (request, query) = (range("c", ""), RangeQuery::new(KeyRange::Key("c".into())));
+                let request = range("c", "");
+                let query = RangeQuery::new(KeyRange::Key("c".into()));
                 let needs = [permission::range(&request)];
                 assert_eq!(permission::check(&shared.auth, &shared.lessor, &caller, &needs), Ok(()));
                 assert_eq!(shared.store.range(&query).unwrap().count, 1);

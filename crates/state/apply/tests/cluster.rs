@@ -79,7 +79,8 @@ fn the_storage_version_follows_the_cluster_version_since_3_6() {
 
 #[test]
 fn clients_see_every_field_of_a_member() {
-    let (peer_urls, client_urls) = (vec!["http://a:2380".to_owned()], vec!["http://a:2379".to_owned()]);
+    let peer_urls = vec!["http://a:2380".to_owned()];
+    let client_urls = vec!["http://a:2379".to_owned()];
     let stored = Member { name: "a".into(), peer_urls, client_urls, ..member(7, true) };
     let listed = api::etcdserverpb::Member::from(&stored);
     assert_eq!((listed.id, listed.name.as_str(), listed.is_learner), (7, "a", true));

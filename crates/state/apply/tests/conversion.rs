@@ -97,7 +97,8 @@ fn entry(kind: EntryKind, data: &[u8]) -> Entry {
 
 /// Replays a log of which the database has the first entries. Returns the members after those, and after the rest.
 fn convert(etcd: &Etcd, database: &Etcd) -> [Result<Membership, String>; 2] {
-    let (mut members, stored) = (Membership::default(), database.stored());
+    let mut members = Membership::default();
+    let stored = database.stored();
     let (included, behind) = etcd.log.split_at(database.log.len());
     included.iter().for_each(|entry| _ = members.follow(entry, &stored).unwrap());
     let at_database = members.clone().confirmed(&stored);
@@ -116,7 +117,8 @@ fn a_conversion_has_the_members_of_etcd() {
         let mut etcd = Etcd::founded(random.pick(&[0, 1, 1, 2, 3]));
         let mut database = etcd.clone();
         for id in 2..30 {
-            let (machine, earlier) = (2 + random.below(5_u64), 2 + random.below(id));
+            let machine = 2 + random.below(5_u64);
+            let earlier = 2 + random.below(id);
             let others = Vec::from_iter(etcd.members.keys().copied().skip(1).chain([0, earlier]));
             match random.below(10) {
                 0..=3 => etcd.add(id, machine, true),
@@ -170,7 +172,8 @@ fn promoting_an_updated_learner_is_refused_after_the_database_index() {
     database.add(2, 2, true);
     let mut promoted = database.clone();
     promoted.promote(2);
-    let (mut members, stored) = (Membership::default(), database.stored_with_rows_of(&promoted));
+    let mut members = Membership::default();
+    let stored = database.stored_with_rows_of(&promoted);
     promoted.log.iter().for_each(|entry| _ = members.predict(entry, &stored, 1).unwrap());
     assert_eq!(members.confirmed(&stored).err(), None);
 }
@@ -185,7 +188,8 @@ fn only_an_additional_learner_is_undecided() {
     etcd.add(3, 3, false);
     etcd.promote(2);
     etcd.add(4, 4, true);
-    let (mut members, stored) = (Membership::default(), etcd.stored());
+    let mut members = Membership::default();
+    let stored = etcd.stored();
     let doubtful = etcd.log.iter().filter(|entry| members.follow(entry, &stored).unwrap());
     assert_eq!(Vec::from_iter(doubtful.map(|entry| entry.index)), [Index(3)]);
 }
@@ -196,7 +200,8 @@ fn a_refused_learner_that_is_retried_as_a_voter_is_promoted_as_etcd_would_write_
     for (id, is_learner) in [(2, true), (3, true), (3, false)] {
         etcd.add(id, id, is_learner);
     }
-    let (mut members, stored) = (Membership::default(), etcd.stored());
+    let mut members = Membership::default();
+    let stored = etcd.stored();
     let corrections =
         Vec::from_iter(etcd.log.iter().map(|entry| members.predict(entry, &stored, 1).unwrap()));
     etcd.log.pop();
@@ -207,12 +212,14 @@ fn a_refused_learner_that_is_retried_as_a_voter_is_promoted_as_etcd_would_write_
 /// etcd 3.8 writes no v2 snapshot, so the founding entries of a restore are replayed.
 #[test]
 fn a_restored_member_has_its_initial_members_not_the_old_configuration() {
-    let (restored, mut old) = (Etcd::founded(1), Etcd::founded(1));
+    let restored = Etcd::founded(1);
+    let mut old = Etcd::founded(1);
     old.add(2, 2, false);
     let mut other = Etcd::founded(1);
     other.add(3, 3, false);
     for (rows, is_known) in [(&restored, true), (&other, false)] {
-        let (mut members, stored) = (Membership::default(), old.stored_with_rows_of(rows));
+        let mut members = Membership::default();
+        let stored = old.stored_with_rows_of(rows);
         restored.log.iter().for_each(|entry| _ = members.follow(entry, &stored).unwrap());
         assert_eq!(members.confirmed(&stored).is_ok(), is_known);
     }
@@ -220,12 +227,14 @@ fn a_restored_member_has_its_initial_members_not_the_old_configuration() {
 
 #[test]
 fn since_3_6_the_database_overrules_the_log_unless_it_contradicts_itself() {
-    let (mut etcd, mut database) = (Etcd::founded(1), Etcd::founded(1));
+    let mut etcd = Etcd::founded(1);
+    let mut database = Etcd::founded(1);
     database.add(2, 2, true);
     etcd.add(3, 3, true);
     let version = raft_request::encode(1, &ClusterVersionSetRequest { ver: "3.6.0".into() });
     etcd.log.push(entry(EntryKind::Normal, &version));
-    let (mut members, stored) = (Membership::default(), database.stored());
+    let mut members = Membership::default();
+    let stored = database.stored();
     etcd.log.iter().for_each(|entry| _ = members.follow(entry, &stored).unwrap());
     assert_eq!(members.version(), Some("3.6.0"));
     assert!(members.clone().confirmed(&database.stored_with_rows_of(&etcd)).is_err());
@@ -235,7 +244,8 @@ fn since_3_6_the_database_overrules_the_log_unless_it_contradicts_itself() {
 #[test]
 fn a_conversion_keeps_later_names_and_only_an_active_downgrade() {
     for enabled in [true, false] {
-        let (etcd, mut source) = (Etcd::founded(1), TestMember::new(Options::default()));
+        let etcd = Etcd::founded(1);
+        let mut source = TestMember::new(Options::default());
         source.apply(EntryKind::ConfChange, &etcd.log[0].data);
         source.machine.seal();
         let taken = apply::snapshot::take(&source.backend).unwrap();
@@ -294,7 +304,8 @@ fn a_v2_request_that_compares_an_index_is_rejected() {
 
 #[test]
 fn members_that_the_database_contradicts_are_not_converted() {
-    let (mut etcd, mut database) = (Etcd::founded(1), Etcd::founded(1));
+    let mut etcd = Etcd::founded(1);
+    let mut database = Etcd::founded(1);
     etcd.add(2, 2, false);
     database.add(3, 3, false);
     let [at_database, _] = convert(&etcd, &database);

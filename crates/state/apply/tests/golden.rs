@@ -230,7 +230,9 @@ fn entry(test_member: &mut TestMember, words: &mut Tokens<'_>) -> Result<Applied
 /// `v2 method path value`, the value without spaces.
 fn v2(line: &str) -> api::etcdserverpb::Request {
     let mut words = line.split(' ').skip(1).map(str::to_owned);
-    let (method, path, val) = (words.next(), words.next(), words.next());
+    let method = words.next();
+    let path = words.next();
+    let val = words.next();
     api::etcdserverpb::Request { id: Some(7), method, path, val, ..Default::default() }
 }
 

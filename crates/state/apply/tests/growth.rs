@@ -150,7 +150,8 @@ impl State {
     fn resume(&self, prefix: &'static str) -> usize {
         let store = &self.member.shared.store;
         let mut hub = Hub::new(store.current_revision());
-        let (stream, request) = (hub.open_stream(), WatchRequest::new(KeyRange::prefix(&prefix.into())));
+        let stream = hub.open_stream();
+        let request = WatchRequest::new(KeyRange::prefix(&prefix.into()));
         hub.create(stream, WatchRequest { start_revision: self.listed + 1, prev_kv: true, ..request }, 0);
         let mut events = 0;
         while hub.has_more(stream) {
@@ -187,14 +188,16 @@ const CASES: &[Case] = &[
         state.apply(DeleteRangeRequest { key: key(10), range_end: key(20), prev_kv: true });
     }),
     (&[Method::Txn, Method::Proclaim, Method::Resign], "an update", |state| {
-        let (target, target_union) = (CompareTarget::Mod.into(), Some(TargetUnion::ModRevision(2)));
+        let target = CompareTarget::Mod.into();
+        let target_union = Some(TargetUnion::ModRevision(2));
         let compare = vec![Compare { key: key(21), target, target_union, ..Compare::default() }];
         state.apply(TxnRequest { compare, ..txn([Request::RequestPut(put(key(21), 10, 0))]) });
     }),
     (&[Method::LeaseGrant], "", |state| state.apply(LeaseGrantRequest { id: -1, ttl: 60 })),
     (&[Method::LeaseRevoke], "", |state| state.apply(LeaseRevokeRequest { id: 2 })),
     (&[Method::LeaseKeepAlive, Method::LeaseTimeToLive], "", |state| {
-        let (mut lessor, now) = (state.member.shared.lessor.lock(), state.member.now);
+        let mut lessor = state.member.shared.lessor.lock();
+        let now = state.member.now;
         let term = lessor.primary_term().unwrap();
         lessor.renew(term, LeaseId(3), now).unwrap();
         assert_eq!(lessor.time_to_live(LeaseId(3), now).unwrap().granted, 3_600);
@@ -298,10 +301,12 @@ fn each_request_is_counted_or_an_exception() {
 
 #[test]
 fn the_counts_of_pages_are_exact_in_any_order() {
-    let (mut state, mut random) = (State::new(2_000, 600), testkit::Random::new(1));
+    let mut state = State::new(2_000, 600);
+    let mut random = testkit::Random::new(1);
     let mut revisions = Vec::new();
     for _ in 0..600 {
-        let (start, store) = (random.below(2_000_usize), state.member.shared.store.clone());
+        let start = random.below(2_000_usize);
+        let store = state.member.shared.store.clone();
         match random.below(8) {
             0 => state.apply(DeleteRangeRequest {
                 key: key(start),

@@ -247,7 +247,8 @@ fn a_comparison_reads_a_long_range_in_parts() {
 fn the_quota_is_compared_with_the_state_that_a_snapshot_brought() {
     const VALUE: usize = 1 << 20;
     let options = Options { quota: Quota::from_flag(4 * VALUE as i64), ..Options::default() };
-    let (mut full, mut small) = (TestMember::new(options), TestMember::new(options));
+    let mut full = TestMember::new(options);
+    let mut small = TestMember::new(options);
     for number in 0..8 {
         let _ = full.request(write(put(format!("{number}"), VALUE)));
         let _ = small.request(write(put("a", 1)));

@@ -59,7 +59,10 @@ fn a_planned_promotion_continues_far_ahead_of_its_source_and_without_alarms() {
     let mut source = fenced();
     commit(&mut source, &fence(FenceAction::HandOver, 1, REPLICA));
     let promoted = source.promote(&founder(), 9, 1_000);
-    let (incarnation, predecessor, index, term) = (9, 4, 1_000_000_006, 1_001);
+    let incarnation = 9;
+    let predecessor = 4;
+    let index = 1_000_000_006;
+    let term = 1_001;
     let succession =
         Some(Succession { predecessor, fence_number: 1, incarnation, member: founder(), index, term });
     let lineage = Lineage { incarnation, predecessor, is_continuous: true, succession, ..Lineage::default() };

@@ -16,7 +16,8 @@ use crate::support::dsl::tokens;
 /// Repeats `read` while another thread sets `a` to the parity of each new revision, and compacts at it.
 fn beside_compactions(read: impl Fn(&Shared)) {
     let mut member = TestMember::new(Options::default());
-    let (shared, start) = (member.shared.clone(), Barrier::new(2));
+    let shared = member.shared.clone();
+    let start = Barrier::new(2);
     let mut write = |revision: i64| {
         let put = tokens(&format!("a {}", revision % 2)).put();
         let compaction = CompactionRequest { revision, physical: false };
@@ -80,7 +81,8 @@ fn a_short_response_is_postponed_by_a_cache_miss_and_fails_with_the_disk() {
     let backend = Backend::open(Storage::File(path.clone()), uncached).unwrap();
     let (mut machine, _) = Machine::open(backend.clone(), Options::default()).unwrap();
     let mut apply = |line: &str| {
-        let (index, data) = (machine.applied().0.next(), raft_request::encode(1, &tokens(line).txn()));
+        let index = machine.applied().0.next();
+        let data = raft_request::encode(1, &tokens(line).txn());
         let entry = Entry { term: Term(1), index, kind: EntryKind::Normal, data: data[..].into() };
         let reply = machine.apply(&entry, Duration::ZERO).unwrap().outcome.unwrap();
         machine.seal();

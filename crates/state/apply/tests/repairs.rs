@@ -46,7 +46,8 @@ fn a_repair_survives_restarts_and_snapshots_and_ends_with_the_promotion() {
 
 #[test]
 fn a_member_that_ignores_the_record_has_the_same_sum() {
-    let (with, without) = (after_removal(to_json(&repair())), after_removal(Bytes::new()));
+    let with = after_removal(to_json(&repair()));
+    let without = after_removal(Bytes::new());
     assert_eq!(with.shared.sums.marks(), without.shared.sums.marks());
     assert_eq!(without.shared.cluster.get().unfinished_repair(), None);
 }

@@ -52,7 +52,8 @@ fn log(rng: &mut Rng, length: u64) -> Vec<Entry> {
             }
             20 => {
                 // Mostly lowered, so that other commands are not all rejected.
-                let (action, alarm) = (if rng.one_in(8) { 1 } else { 2 }, 1 + rng.below(2));
+                let action = if rng.one_in(8) { 1 } else { 2 };
+                let alarm = 1 + rng.below(2);
                 request.alarm = Some(AlarmRequest { action, member_id: 1, alarm });
             }
             21 => match rng.below(3) {
@@ -102,7 +103,8 @@ fn apply_all(
     log: &[Entry],
     rng: &mut Rng,
 ) -> (TestMember, Vec<EntryResult>, Vec<Snapshot>) {
-    let (mut results, mut snapshots) = (Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut snapshots = Vec::new();
     for entry in log {
         results.push(EntryResult::of(crate::support::with_records(
             test_member.machine.apply(entry, Duration::ZERO).unwrap(),
@@ -138,7 +140,8 @@ fn apply_with_faults(
 ) -> (TestMember, BTreeMap<usize, EntryResult>, usize) {
     let mut results: BTreeMap<usize, EntryResult> = BTreeMap::new();
     let mut installed = 0;
-    let (marks, states) = (sums.marks(), sums.states());
+    let marks = sums.marks();
+    let states = sums.states();
     loop {
         let at = test_member.machine.applied().0.0 as usize;
         let Some(entry) = log.get(at) else { break };
@@ -234,7 +237,8 @@ impl State {
 
 #[test]
 fn replicas_reach_the_same_state() {
-    let (mut effective, mut installed) = (0, 0);
+    let mut effective = 0;
+    let mut installed = 0;
     let sample = testkit::seeds::each(0..25, |seed| {
         let mut rng = Rng::new(seed);
         let log = log(&mut rng, 300);

@@ -38,7 +38,8 @@ fn a_snapshot_reports_the_space_that_it_needs() {
     let mut member = TestMember::new(Options::default());
     let put = Some(PutRequest { key: "k".into(), value: vec![7; 50_000].into(), ..PutRequest::default() });
     member.request(InternalRaftRequest { put, ..Default::default() });
-    let (live, body) = (take(&mut member).live_bytes(), support::snapshot(&member.backend).0);
+    let live = take(&mut member).live_bytes();
+    let body = support::snapshot(&member.backend).0;
     assert!((50_000..=body.len() as u64).contains(&live), "{live} of {} bytes", body.len());
 }
 
@@ -70,7 +71,8 @@ fn the_members_in_the_message_override_the_rows_in_the_body() {
 #[test]
 fn a_kept_state_replaces_only_an_older_one() {
     let (body, meta) = support::snapshot(&founded_at("http://kept:1").backend);
-    let (older, as_new) = (TestMember::new(Options::default()), founded_at("http://own:1"));
+    let older = TestMember::new(Options::default());
+    let as_new = founded_at("http://own:1");
     for (member, expected) in [(older, "http://kept:1"), (as_new, "http://own:1")] {
         member.backend.flush_all().unwrap();
         let prepared = snapshot::prepare(&member.backend, Cursor::new(&body), &meta, Target::Beside);

@@ -31,7 +31,9 @@ fn raise(user: &str, revision: i64) -> StateChange {
 }
 
 fn set(name: &str, user: &str) -> StateChange {
-    let (prefix, quota, user) = (Some(format!("/{name}/").into()), Some(1 << 20), Some(user.into()));
+    let prefix = Some(format!("/{name}/").into());
+    let quota = Some(1 << 20);
+    let user = Some(user.into());
     TenancyChange::Tenant(ChangeTenantRequest {
         name: name.into(),
         prefix,
@@ -162,7 +164,8 @@ fn the_reason_of_a_cut_is_reported_while_it_applies() {
         run(&mut member, compact(2)).unwrap();
         member
     };
-    let (mut compacted, mut switched_off) = (after_cut(), after_cut());
+    let mut compacted = after_cut();
+    let mut switched_off = after_cut();
     assert_eq!(tenancy(&compacted).reason_of_cut(&compacted.shared.store), Some("full"));
     run(&mut compacted, compact(3)).unwrap();
     run(&mut switched_off, keep(0)).unwrap();
@@ -197,7 +200,8 @@ fn floors_are_enforced_while_compaction_is_deferred_and_until_it_has_caught_up()
 
 #[test]
 fn a_member_that_reads_changes_as_empty_checkpoints_has_the_same_sum() {
-    let (mut member, mut earlier_release) = (with_tenants(), with_tenants());
+    let mut member = with_tenants();
+    let mut earlier_release = with_tenants();
     for change in [keep(90), raise("ann", 9), set("new", "eve"), remove("shop")] {
         run(&mut member, change).unwrap();
         earlier_release.request(InternalRaftRequest {
@@ -248,7 +252,8 @@ fn a_floor_does_not_fall_when_its_user_loses_or_gets_a_tenant() {
 #[test]
 fn a_fence_refuses_every_change_until_it_is_lifted() {
     let mut member = with_tenants();
-    let (before, changes) = (tenancy(&member), [keep(0), raise("ann", 9), set("new", ""), remove("shop")]);
+    let before = tenancy(&member);
+    let changes = [keep(0), raise("ann", 9), set("new", ""), remove("shop")];
     run(&mut member, fence(FenceAction::Raise)).unwrap();
     for change in changes.clone() {
         assert_eq!(run(&mut member, change), Err(Rejection::Fenced));
@@ -263,7 +268,8 @@ fn a_fence_refuses_every_change_until_it_is_lifted() {
 #[test]
 fn a_full_database_accepts_every_change() {
     let mut member = with_tenants();
-    let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Nospace.into());
+    let action = AlarmAction::Activate.into();
+    let alarm = AlarmType::Nospace.into();
     run(&mut member, AlarmRequest { action, member_id: 1, alarm }).unwrap();
     assert_eq!(run(&mut member, put()), Err(Rejection::NoSpace));
     for change in [raise("ann", 9), raise("", 6), set("new", ""), remove("blog"), keep(0)] {

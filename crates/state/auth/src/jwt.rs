@@ -121,8 +121,10 @@ impl Jwt {
         })?;
         let file =
             |name: &str| given(name).map(|path| read(path).map_err(|_| JwtError::InvalidOptions)).transpose();
-        let (public, private) = (file("pub-key")?, file("priv-key")?);
-        let (public, private) = (public.filter(|key| !key.is_empty()), private.filter(|key| !key.is_empty()));
+        let public = file("pub-key")?;
+        let private = file("priv-key")?;
+        let public = public.filter(|key| !key.is_empty());
+        let private = private.filter(|key| !key.is_empty());
         let method = METHODS
             .iter()
             .find(|method| Some(method.name) == given("sign-method"))

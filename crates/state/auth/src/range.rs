@@ -114,7 +114,8 @@ fn reach<'a>(
     key: &[u8],
     is_enough: impl Fn(&End) -> bool,
 ) -> Option<&'a End> {
-    let (mut from, mut reached) = (key, None);
+    let mut from = key;
+    let mut reached = None;
     loop {
         let mut has_advanced = false;
         for set in sets.clone() {
@@ -185,7 +186,8 @@ mod tests {
         world.extend(borders.iter().map(|border| Bytes::from([border.as_ref(), b"\0"].concat())));
         world.extend(borders.iter().map(|border| Bytes::from([border.as_ref(), b"zzzz"].concat())));
         let mut random = testkit::Random::new(7);
-        let (mut yes, mut no) = (0, 0);
+        let mut yes = 0;
+        let mut no = 0;
         for case in 0..4_000 {
             let mut pick = || random.pick(&borders);
             let permissions: Vec<(Bytes, Bytes)> = (0..case % 5).map(|_| (pick(), pick())).collect();
@@ -195,7 +197,8 @@ mod tests {
             let permitted =
                 |one: &Bytes| permissions.iter().any(|(key, end)| !key.is_empty() && holds(key, end, one));
             for _ in 0..20 {
-                let (mut key, mut end) = (pick(), pick());
+                let mut key = pick();
+                let mut end = pick();
                 // Half of the ranges are related to a permission.
                 if let Some((start, stop)) = permissions.first().filter(|_| end.len() < 3) {
                     (key, end) = (start.clone(), if key.len() < 3 { stop.clone() } else { end });

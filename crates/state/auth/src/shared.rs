@@ -51,7 +51,8 @@ impl fmt::Debug for Auth {
 impl Auth {
     /// Shares a store. Simple tokens expire if they are unused for `token_ttl`.
     pub fn new(store: Store, token_ttl: Duration) -> Self {
-        let (enabled, revision) = (store.is_enabled().into(), store.revision().into());
+        let enabled = store.is_enabled().into();
+        let revision = store.revision().into();
         let tokens = Mutex::new(SimpleTokens::new(token_ttl));
         let revoked_tokens = RwLock::new(RevokedTokens::all_before(store.revision()));
         let changes = AtomicU64::new(0);

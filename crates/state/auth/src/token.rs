@@ -147,7 +147,8 @@ mod tests {
     #[test]
     fn forgetting_a_user_removes_its_tokens() {
         let mut tokens = SimpleTokens::new(at(300));
-        let (ann, bob) = (tokens.assign("ann", "a", 1, at(0)), tokens.assign("bob", "b", 2, at(0)));
+        let ann = tokens.assign("ann", "a", 1, at(0));
+        let bob = tokens.assign("bob", "b", 2, at(0));
         tokens.forget_user("ann");
         assert_eq!((tokens.user(&ann, at(1)), tokens.user(&bob, at(1))), (None, Some("bob".into())));
     }

@@ -20,7 +20,8 @@ fn readable(auth: &Auth, user: &str) -> Readable {
 }
 
 fn compare(store: &Store, user: &str, access: Access, readable: &Readable) {
-    let (caller, keys) = (Caller { user: user.into(), revision: store.revision() }, keys());
+    let caller = Caller { user: user.into(), revision: store.revision() };
+    let keys = keys();
     let may = |key: &Bytes| store.check(&caller, access, key, b"").is_ok();
     for (at, key) in keys.iter().enumerate() {
         let next = may(key).then(|| keys[at..].iter().find(|key| !may(key)).cloned());
@@ -40,14 +41,16 @@ fn compare(store: &Store, user: &str, access: Access, readable: &Readable) {
 #[test]
 fn all_checks_agree_with_that_of_a_single_key() {
     testkit::seeds::each(0..200, |seed| {
-        let (mut random, auth) = (Random::new(seed), crate::tokens::users());
+        let mut random = Random::new(seed);
+        let auth = crate::tokens::users();
         auth.change(|store| store.add_role("r").and_then(|()| store.grant_role("ann", "r"))).unwrap();
         for _ in 0..4 {
             let key = Bytes::from(random.pick(&["a", "b", "c", "d", "e"]));
             let range_end = Bytes::from(random.pick(&["", "", "\0", "c", "d", "f"]));
             let perm = Some(Permission { perm_type: random.below(3), key, range_end });
             let request = AuthRoleGrantPermissionRequest { name: "r".into(), perm };
-            let (before, changes) = (readable(&auth, "ann"), auth.changes());
+            let before = readable(&auth, "ann");
+            let changes = auth.changes();
             let is_granted = auth.change(|store| store.grant_permission(&request)).is_ok();
             assert_eq!(auth.changes(), changes + u64::from(is_granted));
             let after = readable(&auth, "ann");

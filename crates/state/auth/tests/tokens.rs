@@ -38,7 +38,8 @@ fn change_password(auth: &Auth, name: &str) {
 /// A member that was behind does not see the entries by which passwords were changed meanwhile.
 #[test]
 fn a_snapshot_with_changed_users_revokes_all_tokens() {
-    let (behind, ahead) = (users(), users());
+    let behind = users();
+    let ahead = users();
     let token = behind.tokens(|tokens| tokens.assign("ann", "abcdefghijklmnop", 12, NOW));
     let known = |auth: &Auth| auth.caller_of_token(&token, NOW).is_some();
     behind.replace(ahead.read(Store::clone));
@@ -83,7 +84,8 @@ fn only_a_caller_without_name_and_revision_is_anonymous() {
 
 #[test]
 fn a_login_removes_only_the_expired_tokens() {
-    let (mut tokens, at) = (SimpleTokens::new(Duration::from_secs(10)), Duration::from_secs);
+    let mut tokens = SimpleTokens::new(Duration::from_secs(10));
+    let at = Duration::from_secs;
     assert!(tokens.is_empty());
     tokens.assign("ann", "a", 1, at(0));
     let bob = tokens.assign("bob", "b", 2, at(5));

@@ -10,7 +10,8 @@ use crate::timeline::{Defects, Timeline};
 
 /// Returns the branch point of the new timeline: the last state in any of `timelines` that this member's log has too. If the member was lagging, that state lies before the end of its timeline.
 pub(crate) async fn parent(source: &impl Source, timelines: &[Timeline]) -> Result<Option<Parent>, Error> {
-    let (applied, mut found) = (source.moments().newest(0).index, None::<Parent>);
+    let applied = source.moments().newest(0).index;
+    let mut found = None::<Parent>;
     for timeline in timelines {
         let fulls = timeline.manifests().map(|manifest| (manifest.full.moment(), &manifest.full.entry));
         let parts = timeline.parts(&Defects::new()).into_iter().map(|part| (part.end(), &part.entry));

@@ -131,14 +131,16 @@ impl Archive {
     /// Uploads a full backup while it is being produced. `unique` is a random number that distinguishes its name from those of other writers.
     pub(crate) async fn write_full(&self, full: PendingFull, unique: u64) -> Result<Full, Error> {
         let PendingFull { moment: Moment { time, index, revision }, meta, size, mut pieces } = full;
-        let (term, conf_state) = (meta.term.0, hex(&meta.conf_state.encode()));
+        let term = meta.term.0;
+        let conf_state = hex(&meta.conf_state.encode());
         let stamp = chrono::DateTime::from_timestamp(time, 0).unwrap_or_default().format("%Y%m%dT%H%M%SZ");
         let name = format!("{FULLS}/{index:020}-{term:010}-{stamp}-{unique:016x}.db");
         let pieces = stream::poll_fn(move |context| pieces.poll_recv(context));
         // Only full backups are paced. Increments have to keep up with the clients' writes.
         let pieces = pieces.inspect_ok(|piece| pace::worked(piece.len()));
         let (sha256, stored) = self.write(&name, size, pieces).await?;
-        let (entry, stored) = (String::new(), Some(stored));
+        let entry = String::new();
+        let stored = Some(stored);
         Ok(Full {
             name,
             size,
@@ -190,7 +192,8 @@ impl Archive {
         let (send, receive) = tokio::sync::mpsc::channel(4);
         let encoding = async move {
             let mut pieces = pin!(pieces);
-            let (mut hash, mut found) = (Digest::default(), 0);
+            let mut hash = Digest::default();
+            let mut found = 0;
             // A failed send means that the upload has failed, which reports the cause.
             let encoded = async {
                 while let Some(piece) = pieces.try_next().await? {
@@ -314,7 +317,8 @@ impl Archive {
     ) -> Result<(), Error> {
         let (name, stored) = object;
         let mut decoder = Decoder::new(name, stored, &self.keys)?;
-        let (mut hash, mut found) = (Checksum::new(size, name.starts_with(FULLS))?, 0);
+        let mut hash = Checksum::new(size, name.starts_with(FULLS))?;
+        let mut found = 0;
         let mut checking = |piece: Bytes| {
             hash.add(&piece);
             found += piece.len() as u64;

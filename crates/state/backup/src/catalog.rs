@@ -368,7 +368,8 @@ impl Catalog {
         if is_planted(Fault::SkipsReplacedManifest) || is_planted(Fault::SkipsDamagedManifest) {
             return None;
         }
-        let (end, (term, _)) = (timeline.furthest().end().index, timeline.newest().end_entry());
+        let end = timeline.furthest().end().index;
+        let (term, _) = timeline.newest().end_entry();
         let reached = timeline.last().index;
         let is_listed = |name: &str| {
             let logs = self.entries.iter().map(|entry| &entry.manifest.log);

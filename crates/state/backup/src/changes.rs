@@ -76,7 +76,8 @@ impl Summary {
     }
 
     fn difference(&self, after: &Summary, request: &InternalRaftRequest) -> Option<String> {
-        let (tenancy, later) = (&self.cluster.tenancy, &after.cluster.tenancy);
+        let tenancy = &self.cluster.tenancy;
+        let later = &after.cluster.tenancy;
         Some(if self.authentication.0 != after.authentication.0 {
             format!("authentication was {}", if after.authentication.0 { "enabled" } else { "disabled" })
         } else if self.authentication != after.authentication {

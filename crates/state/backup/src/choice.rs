@@ -97,7 +97,8 @@ impl Store {
             ));
             return Ok(Archive::of(&self.root, id, self.keys.clone()));
         }
-        let (mut matching, mut choices) = (Vec::new(), String::new());
+        let mut matching = Vec::new();
+        let mut choices = String::new();
         for archive in all {
             let catalog = Catalog::load(&archive).await?;
             if catalog.timelines().is_empty() {
@@ -109,7 +110,8 @@ impl Store {
                     matching.push(archive.clone());
                 }
                 for (from, to) in one.ranges(&catalog.known_defects(&one)) {
-                    let (from, to) = (time_text(from.time), time_text(to.time));
+                    let from = time_text(from.time);
+                    let to = time_text(to.time);
                     choices += &format!("\n{:x} from {from} to {to}", archive.cluster);
                 }
             }

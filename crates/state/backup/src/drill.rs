@@ -57,7 +57,8 @@ pub(crate) async fn run(
         let Some(current) = state.published.clone() else { continue };
         match result {
             Ok(()) => {
-                let (revision, took) = (manifest.end().revision, source.elapsed() - began);
+                let revision = manifest.end().revision;
+                let took = source.elapsed() - began;
                 tracing::info!(name = manifest.full.name, revision, ?took, "the restore drill succeeded");
                 let status = &mut state.status;
                 (status.drilled, status.drill_failures, status.drill_error) = (Some(source.time()), 0, None);

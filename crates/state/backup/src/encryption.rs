@@ -122,7 +122,8 @@ impl Keys {
             };
             return Err(Error::Key(format!("{name} is encrypted with the key {id}; {given}")));
         }
-        let (name, waiting) = (name.to_owned(), BytesMut::new());
+        let name = name.to_owned();
+        let waiting = BytesMut::new();
         Ok(Decryptor { file_keys, is_key_known: id.is_some(), name, stage: Stage::Head, chunk: 0, waiting })
     }
 }
@@ -337,7 +338,8 @@ mod tests {
 
     fn opened(key: &Key, sealed: &[u8], step: usize) -> Result<Vec<u8>, Error> {
         let keys = Keys { list: vec![Key(vec![1; 32]), key.clone(), Key(vec![2; 32])], ..Keys::default() };
-        let (mut decryptor, mut open) = (keys.decryptor("x", None)?, Vec::new());
+        let mut decryptor = keys.decryptor("x", None)?;
+        let mut open = Vec::new();
         for piece in sealed.chunks(step) {
             open.extend_from_slice(&decryptor.add(Bytes::copy_from_slice(piece))?);
         }
@@ -347,7 +349,8 @@ mod tests {
 
     #[test]
     fn objects_of_any_size_are_read_back_and_changed_ones_are_refused() {
-        let (key, other) = (Key(vec![7; 32]), Key(vec![8; 32]));
+        let key = Key(vec![7; 32]);
+        let other = Key(vec![8; 32]);
         for size in [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK] {
             let plain: Vec<u8> = (0..size).map(|at| at as u8).collect();
             let mut sealed = seal(&key, &plain);

@@ -85,7 +85,8 @@ pub(crate) async fn in_memory<'a>(
 ) -> Result<(Replay<'static>, Needed<'a>), Error> {
     let mut needed = Needed { wanted, compared: KeySet::default(), inspected: KeySet::default() };
     let mut increments = pin!(archive.read_increments(&route.log, Budget::Unlimited.buffer_bytes() as u64));
-    let (mut done, total) = (0, route.log.iter().map(|part| part.size).sum());
+    let mut done = 0;
+    let total = route.log.iter().map(|part| part.size).sum();
     for part in &route.log {
         progress("scanning", done, total);
         done += part.size;

@@ -239,7 +239,8 @@ impl ObjectStore for FailingStore {
             let refusal = || Error::Generic { store: "failing", source: "deleting is not allowed".into() };
             return paths.map(move |_| Err(refusal())).boxed();
         }
-        let (request, deleted) = (self.pass(), self.share.visible().delete_stream(paths));
+        let request = self.pass();
+        let deleted = self.share.visible().delete_stream(paths);
         request.map_ok(|()| deleted).try_flatten_stream().boxed()
     }
 
@@ -253,8 +254,9 @@ impl ObjectStore for FailingStore {
         prefix: Option<&Path>,
         offset: &Path,
     ) -> BoxStream<'static, Result<ObjectMeta>> {
-        let (request, listed, response) =
-            (self.pass(), self.share.visible().list_with_offset(prefix, offset), self.pass());
+        let request = self.pass();
+        let listed = self.share.visible().list_with_offset(prefix, offset);
+        let response = self.pass();
         let usage = Arc::clone(&self.usage);
         #[cfg(test)]
         let delay = *self.listing_delay.lock();

@@ -77,7 +77,8 @@ impl Timeline {
         let mut gaps = self.newest().gaps.clone();
         for manifest in self.manifests() {
             if manifest.objects().any(|(name, _)| defects.contains_key(name)) {
-                let (first, last) = (manifest.full.revision, manifest.end().revision);
+                let first = manifest.full.revision;
+                let last = manifest.end().revision;
                 gaps.push(Gap { first, last, uptime: now - uptime.since(manifest) });
             }
         }

@@ -384,7 +384,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_upload_times_out_only_without_progress() {
         for (pause, expected) in [(STALL_TIMEOUT / 2, Some(20 * PIECE)), (STALL_TIMEOUT * 2, None)] {
-            let (length, progress) = (20 * PIECE, Arc::new(Notify::new()));
+            let length = 20 * PIECE;
+            let progress = Arc::new(Notify::new());
             let body = vec![0; length].into();
             let mut upload = Upload { body, rest: Bytes::new(), length, progress: Arc::clone(&progress) };
             let sending = async {

@@ -128,7 +128,8 @@ impl Observed {
 
     /// The seconds for which the cluster is known to have run since the first entry after `index`.
     pub(crate) fn after(&self, index: u64) -> i64 {
-        let (mut seconds, mut reached) = (0, i64::MIN);
+        let mut seconds = 0;
+        let mut reached = i64::MIN;
         for &(_, from, until) in self.0.iter().filter(|(first, ..)| *first > index) {
             seconds += (until - from.max(reached)).max(0);
             reached = reached.max(until);

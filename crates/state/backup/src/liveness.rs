@@ -111,7 +111,8 @@ async fn request_and_wait(
     on_wait: impl FnOnce(i64),
     has_responded: impl Fn(&Catalog) -> bool,
 ) -> Result<Option<Catalog>, Error> {
-    let (mut is_requested, mut cache) = (archive.request_recheck(cause).await, Cache::new());
+    let mut is_requested = archive.request_recheck(cause).await;
+    let mut cache = Cache::new();
     let mut left = if is_requested { HEARTBEAT } else { idle_wait };
     on_wait(left);
     while left > 0 {

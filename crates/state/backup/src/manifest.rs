@@ -275,8 +275,10 @@ impl Manifest {
         let is_compressed = self.objects().any(|(_, stored)| stored.is_some_and(|stored| stored.zstd));
         self.format = if is_compressed { 2 } else { 1 };
         let bytes = serde_json::to_vec(self).map_err(Error::local)?;
-        let (history, full, last, (term, _)) =
-            (self.history, self.base().encode(), self.end().index, self.end_entry());
+        let history = self.history;
+        let full = self.base().encode();
+        let last = self.end().index;
+        let (term, _) = self.end_entry();
         let position = format!("{history:04}-{full:020}-{last:020}-{term:010}");
         Ok((format!("{position}-{timeline}-{writer}-{sequence:010}-{}.json", &digest(&bytes)[..16]), bytes))
     }
@@ -327,7 +329,9 @@ impl ManifestName {
     pub(crate) fn parse(file: &str) -> Option<ManifestName> {
         let parts: Vec<&str> = file.strip_suffix(".json")?.split('-').collect();
         let [history, full, last, _term, identity @ .., _digest] = &parts[..] else { return None };
-        let (history, full, last) = (history.parse::<u32>().ok()?, full.parse().ok()?, last.parse().ok()?);
+        let history = history.parse::<u32>().ok()?;
+        let full = full.parse().ok()?;
+        let last = last.parse().ok()?;
         let (timeline, writer, sequence) = match identity {
             [] => legacy::identity(history, last),
             [timeline, writer, sequence] => {
@@ -335,7 +339,8 @@ impl ManifestName {
             }
             _ => return None,
         };
-        let (file, is_legacy) = (file.to_owned(), identity.is_empty());
+        let file = file.to_owned();
+        let is_legacy = identity.is_empty();
         Some(ManifestName { file, history, full, last, timeline, writer, sequence, is_legacy })
     }
 

@@ -73,10 +73,13 @@ pub(crate) async fn unregister(source: &impl Source, archive: &Archive) {
 
 /// On the leader, reports the members that are unregistered both before and after a pause, since a member may be about to register. A new leader reports them at once if no other member is registered. Never returns.
 pub(crate) async fn check(source: &impl Source, archive: &Archive, control: &Control) {
-    let (mut pauses, mut suspects, mut checked_term) = (Pauses::default(), Vec::new(), None);
+    let mut pauses = Pauses::default();
+    let mut suspects = Vec::new();
+    let mut checked_term = None;
     loop {
         // While the leader cannot write to the folder, missing registrations prove nothing about the other members.
-        let (status, term) = (control.status(), source.leading_term());
+        let status = control.status();
+        let term = source.leading_term();
         let is_writing = status.timeline.is_some() && status.failures == 0;
         let Some((missing, is_alone)) = (if is_writing { collect(source, archive).await } else { None })
         else {

@@ -323,7 +323,8 @@ impl Objects {
             return put_file(dir.join(name), self.marker_file(), bytes.len() as u64, [Ok(bytes.into())])
                 .await;
         }
-        let (path, bytes) = (self.path(name), Bytes::from(bytes));
+        let path = self.path(name);
+        let bytes = Bytes::from(bytes);
         let mut written = self.put_object(&path, bytes.clone()).await;
         if written.as_ref().is_err_and(|error| error.to_string().to_ascii_lowercase().contains("content-md5"))
         {
@@ -413,7 +414,8 @@ impl Objects {
         let note = format!("{UPLOADS}/{}", name.replace('/', "_"));
         let written = async {
             self.put(&note, id.clone().into_bytes()).await?;
-            let (path, id) = (&path, &id);
+            let path = &path;
+            let id = &id;
             let uploads = stream::try_unfold((content, 0), |(mut content, number)| async move {
                 let upload = |bytes: Bytes| async move {
                     let mut attempts = 0;
@@ -480,17 +482,21 @@ impl Objects {
         name: &str,
         mut take: impl AsyncFnMut(Bytes) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let (path, mut received, mut first) = (self.path(name), 0, None);
+        let path = self.path(name);
+        let mut received = 0;
+        let mut first = None;
         let to_error = || Error::store("read", name);
         loop {
-            let (from, range) = (received, (received > 0).then_some(GetRange::Offset(received)));
+            let from = received;
+            let range = (received > 0).then_some(GetRange::Offset(received));
             let found = self.store.get_opts(&path, GetOptions { range, ..GetOptions::default() }).await;
             if found.is_err() {
                 // If the share is unmounted, report that instead of a missing object.
                 self.require_marker().await?;
             }
             let found = found.map_err(to_error())?;
-            let (size, tag) = (found.meta.size, found.meta.e_tag.clone());
+            let size = found.meta.size;
+            let tag = found.meta.e_tag.clone();
             if *first.get_or_insert_with(|| (size, tag.clone())) != (size, tag) {
                 let source = "the object was replaced during the download".into();
                 return Err(to_error()(StoreError::Precondition { path: path.to_string(), source }));
@@ -528,7 +534,8 @@ impl Objects {
 
     async fn list_unguarded(&self, folder: &str, after: &str) -> Result<Vec<Object>, Error> {
         if let Some(dir) = &self.dir {
-            let (dir, after) = (dir.join(folder), after.to_owned());
+            let dir = dir.join(folder);
+            let after = after.to_owned();
             let found =
                 match on_disk_thread(move || folder::entries(&dir, &after)).await.map_err(Error::local)? {
                     Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
@@ -543,7 +550,8 @@ impl Objects {
                 })
                 .collect());
         }
-        let (path, offset) = (self.path(folder), self.path(&format!("{folder}/{after}")));
+        let path = self.path(folder);
+        let offset = self.path(&format!("{folder}/{after}"));
         let listing = match after {
             "" => self.store.list(Some(&path)),
             _ => self.store.list_with_offset(Some(&path), &offset),
@@ -632,7 +640,8 @@ fn join(prefix: &Path, name: &str) -> Path {
 /// Returns the removed paths, and the first error.
 async fn delete_paths(store: &dyn ObjectStore, paths: Vec<Path>) -> (BTreeSet<Path>, Option<StoreError>) {
     let mut results = store.delete_stream(stream::iter(paths).map(Ok).boxed());
-    let (mut removed, mut refused) = (BTreeSet::new(), None);
+    let mut removed = BTreeSet::new();
+    let mut refused = None;
     while let Some(result) = results.next().await {
         match result {
             Ok(path) => drop(removed.insert(path)),
@@ -652,7 +661,8 @@ async fn delete_paths(store: &dyn ObjectStore, paths: Vec<Path>) -> (BTreeSet<Pa
 /// Removes files below `dir`, with the result of [`delete_paths`]. The library's own deletion is not paced.
 async fn delete_files(dir: PathBuf, paths: Vec<Path>) -> (BTreeSet<Path>, Option<StoreError>) {
     let deleting = on_disk_thread(move || {
-        let (files, disk) = (LocalFileSystem::new(), Disk::at(&dir));
+        let files = LocalFileSystem::new();
+        let disk = Disk::at(&dir);
         let is_removed = |path: &Path| {
             files.path_to_filesystem(path).is_ok_and(|file| folder::remove(&dir, &disk, &file).is_ok())
         };
@@ -673,7 +683,8 @@ async fn delete_singly(single: &SingleDeletes, paths: Vec<Path>) -> (BTreeSet<Pa
         SingleDeletes::Store(store) => return delete_paths(&**store, paths).await,
         SingleDeletes::Blobs(blobs) => blobs,
     };
-    let (mut removed, mut refused) = (BTreeSet::new(), None);
+    let mut removed = BTreeSet::new();
+    let mut refused = None;
     for some in paths.chunks(10) {
         let results = futures_util::future::join_all(some.iter().map(|path| blobs.delete(path))).await;
         for (path, result) in some.iter().zip(results) {

@@ -104,7 +104,8 @@ pub async fn own_backups(
     }
     let archives = store.all().await?;
     let read = async |archive: &Archive| Catalog::of_manifests(archive, &mut Cache::new()).await;
-    let (mut found, mut failure) = (BTreeMap::new(), None);
+    let mut found = BTreeMap::new();
+    let mut failure = None;
     for (archive, catalog) in archives.iter().zip(join_all(archives.iter().map(read)).await) {
         let Ok(catalog) = catalog.map_err(|error| failure = Some(error)) else { continue };
         let timelines = catalog.timelines();

@@ -57,7 +57,8 @@ impl Proxies {
     pub(crate) fn of(&self, to: &Uri) -> Result<Option<Proxy>, String> {
         let (proxy, port) =
             if to.scheme_str() == Some("https") { (&self.https, 443) } else { (&self.http, 80) };
-        let (host, port) = (host(to).to_ascii_lowercase(), to.port_u16().unwrap_or(port));
+        let host = host(to).to_ascii_lowercase();
+        let port = to.port_u16().unwrap_or(port);
         let is_local = match host.parse() {
             Ok(IpAddr::V4(address)) => address.is_loopback() || address.is_link_local(),
             // EC2 has its metadata service in fd00:ec2::/32.

@@ -114,8 +114,11 @@ impl Surplus {
         catalog.list_objects(archive, from).await?;
         let timelines = catalog.timelines();
         let own = choose(&catalog, &timelines, Wanted { timeline, until: Until::Newest })?;
-        let (mut fulls, mut groups, mut lost) = (Vec::new(), BTreeSet::new(), Vec::new());
-        let (now, mut checks) = (catalog.bucket_time(), Checks::default());
+        let mut fulls = Vec::new();
+        let mut groups = BTreeSet::new();
+        let mut lost = Vec::new();
+        let now = catalog.bucket_time();
+        let mut checks = Checks::default();
         let is_ended = |timeline: &&Timeline| {
             let written = catalog.written.get(&timeline.end.name.file);
             !timeline.is_latest
@@ -198,7 +201,8 @@ impl Surplus {
                 "there is no full backup {name:?}; `cairn backup list` shows the names"
             )));
         }
-        let (mut checks, mut lost) = (Checks::default(), Vec::new());
+        let mut checks = Checks::default();
+        let mut lost = Vec::new();
         for timeline in catalog.timelines() {
             let Some(named) = timeline.entries.iter().find(is_meant) else { continue };
             let fulls = timeline.manifests().map(|manifest| &manifest.full);
@@ -334,7 +338,8 @@ impl Checks {
 
 /// For each surplus backup, the next full backup that is kept and not known to be unusable.
 fn successors<'a>(timeline: &'a Timeline, surplus: &BTreeSet<String>, defects: &Defects) -> Vec<&'a Full> {
-    let (mut found, mut follows_surplus) = (Vec::new(), false);
+    let mut found = Vec::new();
+    let mut follows_surplus = false;
     for Manifest { full, .. } in timeline.manifests() {
         if surplus.contains(&full.name) {
             follows_surplus = true;
@@ -353,7 +358,8 @@ fn lost_without(
 ) -> Vec<(Option<Moment>, Option<Moment>)> {
     let mut rest = timeline.clone();
     rest.entries.retain(|entry| !groups.contains(&entry.name.group()));
-    let (before, after) = (timeline.ranges(defects), rest.ranges(defects));
+    let before = timeline.ranges(defects);
+    let after = rest.ranges(defects);
     let ends = [None].into_iter().chain(after.iter().map(|(_, to)| Some(*to)));
     let begins = after.iter().map(|(from, _)| Some(*from)).chain([None]);
     let has_states = |(end, begin): &(Option<Moment>, Option<Moment>)| {
@@ -367,7 +373,8 @@ fn lost_without(
 
 /// The backups of a timeline whose full backup is usable, each with its age. Only these count for a retention. The states of an unusable backup are restored from the backup before it, which therefore gets the younger age.
 fn usable<'a>(timeline: &'a Timeline, defects: &Defects) -> Vec<(&'a Manifest, i64)> {
-    let (uptime, mut found) = (Uptime::of(timeline), Vec::new());
+    let uptime = Uptime::of(timeline);
+    let mut found = Vec::new();
     for manifest in timeline.manifests() {
         let age = uptime.since(manifest);
         if !defects.contains_key(&manifest.full.name) {
@@ -443,7 +450,8 @@ pub(crate) async fn delete_manifests(
     catalog: &Catalog,
     wanted: &[&ManifestName],
 ) -> Removed {
-    let (mut names, mut unwritten) = (Vec::new(), None);
+    let mut names = Vec::new();
+    let mut unwritten = None;
     for &name in wanted {
         let tombstone = format!("{}{DELETED}", name.file);
         if !name.is_legacy
@@ -463,7 +471,8 @@ pub(crate) async fn delete_manifests(
             .map(|file| format!("{PUBLISHED}/{file}"))
             .collect()
     };
-    let (mut unmarked, mut removed) = (Removed::default(), Removed::default());
+    let mut unmarked = Removed::default();
+    let mut removed = Removed::default();
     if !unmarked.delete(archive, markers("")).await {
         return Removed { names: Vec::new(), ..unmarked };
     }

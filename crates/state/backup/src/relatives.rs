@@ -42,7 +42,9 @@ pub(crate) struct Relatives {
 
 impl Relatives {
     pub(crate) fn of(clusters: &[(Archive, Catalog)]) -> Relatives {
-        let (mut all, mut highest_revision, mut highest_term) = (Vec::new(), 0, 0);
+        let mut all = Vec::new();
+        let mut highest_revision = 0;
+        let mut highest_term = 0;
         for (archive, catalog) in clusters {
             highest_revision = catalog.highest_revision().max(highest_revision);
             highest_term = catalog.highest_term().max(highest_term);

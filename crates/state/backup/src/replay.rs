@@ -323,7 +323,8 @@ impl<'a> Replay<'a> {
         full: &Full,
         progress: Progress<'_>,
     ) -> Result<Self, Error> {
-        let (budget, directory) = (Budget::Search, std::env::temp_dir());
+        let budget = Budget::Search;
+        let directory = std::env::temp_dir();
         let refuse = |error| {
             let directory = directory.display();
             Error::Local(format!("cannot write to {directory}: {error}; set TMPDIR to another directory"))
@@ -394,7 +395,8 @@ impl<'a> Replay<'a> {
         mut observer: Option<&mut dyn Observer>,
         progress: Progress<'_>,
     ) -> Result<(), Error> {
-        let (mut done, total) = (0, log.iter().map(|part| part.size).sum());
+        let mut done = 0;
+        let total = log.iter().map(|part| part.size).sum();
         let mut steps = self.budget.steps();
         self.budget.check_increments(log)?;
         let applied = log.iter().take_while(|part| part.last <= self.applied().index).count();
@@ -444,7 +446,8 @@ impl<'a> Replay<'a> {
         let state = self.applied();
         let applied = if target == Target::Revision(state.revision) {
             self.seal()?;
-            let (rows, before) = (self.rows(), Summary::of(&self.shared));
+            let rows = self.rows();
+            let before = Summary::of(&self.shared);
             let applied = self.apply(entry, part)?;
             if self.applied().revision > state.revision {
                 self.passed = Some((state, rows));

@@ -115,7 +115,9 @@ pub(crate) async fn settle(
     if wanted.timeline.is_some() {
         return Ok(());
     }
-    let (mut on_wait, mut cache, mut deadline) = (Some(on_wait), Cache::new(), HEARTBEAT);
+    let mut on_wait = Some(on_wait);
+    let mut cache = Cache::new();
+    let mut deadline = HEARTBEAT;
     for waited in 0.. {
         let catalog = Catalog::of_manifests(archive, &mut cache).await?;
         let now = unix_time().max(catalog.bucket_time());
@@ -431,9 +433,10 @@ pub(crate) fn choose<'a>(
             .newest()
             .parent
             .map(|parent| format!(", restored from revision {} of {}", parent.revision, parent.timeline));
-        let (member, ranges) = (&timeline.newest().member, timeline.describe(&catalog.defects(timeline)));
-        let (parent, retired) =
-            (parent.unwrap_or_default(), if timeline.is_retired { "retired, " } else { "" });
+        let member = &timeline.newest().member;
+        let ranges = timeline.describe(&catalog.defects(timeline));
+        let parent = parent.unwrap_or_default();
+        let retired = if timeline.is_retired { "retired, " } else { "" };
         format!("\n  --timeline {} ({retired}written by member {member}{parent}): {ranges}", timeline.id)
     };
     Err(Error::Ambiguous(format!("{why}; choose one:{}", listed.iter().map(line).collect::<String>())))

@@ -199,7 +199,8 @@ pub(crate) async fn fingerprint(source: &impl Source, index: u64) -> Result<Opti
 
 /// Whether the member's log has the entries of a manifest; none if the log begins too late to tell.
 pub(crate) async fn continues(source: &impl Source, manifest: &Manifest) -> Result<Option<bool>, Error> {
-    let (end, own) = (manifest.end(), source.moments().newest(0));
+    let end = manifest.end();
+    let own = source.moments().newest(0);
     // No entry raises the revision by more than one.
     let most = end.revision.saturating_add_unsigned(own.index.saturating_sub(end.index));
     if own.index < end.index || !(end.revision..=most).contains(&own.revision) {

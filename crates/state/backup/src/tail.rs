@@ -76,7 +76,8 @@ impl Tail {
         let Some((note, base)) = TailNoteName::parse(&self.file).zip(ManifestName::parse(&self.after)) else {
             return false;
         };
-        let (manifest, own) = (timeline.furthest(), &timeline.end);
+        let manifest = timeline.furthest();
+        let own = &timeline.end;
         let term =
             self.terms.iter().rfind(|(first, _)| *first <= manifest.end().index).map(|(_, term)| *term);
         note.timeline == own.name.timeline
@@ -169,7 +170,8 @@ async fn write(
     applied: Moment,
 ) -> Result<(), Error> {
     require_key(source, &archive.keys, manifest.is_encrypted())?;
-    let (base, listed) = (manifest.end(), manifest.log.len());
+    let base = manifest.end();
+    let listed = manifest.log.len();
     let mut terms = vec![(base.index, manifest.end_entry().0)];
     let mut read = pin!(entries(source, base.index, applied.index));
     while let Some(entries) = read.try_next().await? {

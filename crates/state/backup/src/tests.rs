@@ -87,10 +87,11 @@ impl Bucket {
 
     /// A client of which one in so many requests and responses is up to a minute late, and as many are lost.
     fn troubled(&self, keys: Keys, seed: u64, one_in: u64) -> Archive {
-        let (dice, is_calm) = (Dice::new(seed), Arc::clone(&self.is_calm));
+        let dice = Dice::new(seed);
+        let is_calm = Arc::clone(&self.is_calm);
         let client = self.store.client(move || {
-            let (roll, delay) =
-                (if is_calm.load(Ordering::Relaxed) { 2 } else { dice.below(one_in) }, dice.below(60));
+            let roll = if is_calm.load(Ordering::Relaxed) { 2 } else { dice.below(one_in) };
+            let delay = dice.below(60);
             async move {
                 sleep(if roll == 0 { Duration::from_secs(delay) } else { Duration::from_millis(delay) })
                     .await;

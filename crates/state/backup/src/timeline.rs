@@ -139,7 +139,8 @@ impl Timeline {
 
     /// Returns a copy of `manifest`. If that manifest reaches furthest in the timeline, the increments of the longest tail are appended.
     pub(crate) fn with_tail(&self, manifest: &Manifest) -> Manifest {
-        let (mut whole, end) = (manifest.clone(), manifest.end().index);
+        let mut whole = manifest.clone();
+        let end = manifest.end().index;
         let longest = self.tails.iter().max_by_key(|tail| tail.log.last().map(|part| part.last));
         let longest = longest.filter(|_| manifest.full.name == self.furthest().full.name);
         whole.log.extend(longest.iter().flat_map(|tail| &tail.log).filter(|part| part.last > end).cloned());
@@ -211,7 +212,8 @@ impl Timeline {
     /// Lists the ranges for a message.
     pub(crate) fn describe(&self, defects: &Defects) -> String {
         let range = |(from, to): &(Moment, Moment)| {
-            let (begin, end) = (time_text(from.time), time_text(to.time));
+            let begin = time_text(from.time);
+            let end = time_text(to.time);
             format!("{begin} to {end} (revisions {} to {})", from.revision, to.revision)
         };
         let ranges: Vec<String> = self.ranges(defects).iter().map(range).collect();

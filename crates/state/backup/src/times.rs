@@ -22,7 +22,8 @@ pub(crate) async fn state_at(
 ) -> Result<Result<Moment, String>, Error> {
     let history = ClockHistory::new(periods(timeline), unix_time());
     if let Some((from, until)) = history.unreliable(time) {
-        let (from, until) = (time_text(from), time_text(until));
+        let from = time_text(from);
+        let until = time_text(until);
         return Ok(Err(format!(
             "the revision at that time is not known, because a member's clock went back: the times from \
              {from} to {until} are unreliable. Give a revision instead of a time"
@@ -168,7 +169,8 @@ fn unknown(timeline: &Timeline, spans: &[Span], time: i64) -> String {
     let before = spans.iter().filter(|span| span.until < time).max_by_key(|span| span.until);
     let after = spans.iter().filter(|span| span.from > time).min_by_key(|span| span.from);
     let nearest = before.zip(after).map_or_else(String::new, |(before, after)| {
-        let (until, from) = (time_text(before.until), time_text(after.from));
+        let until = time_text(before.until);
+        let from = time_text(after.from);
         format!(
             "; the time lies between revision {} at {until} and revision {} at {from}",
             before.revision, after.revision

@@ -150,7 +150,8 @@ impl Store {
     }
 
     async fn last_published(&self, all: &[(Archive, Catalog)]) -> Result<Option<Choice>, Error> {
-        let (mut published, relatives) = (Vec::new(), Relatives::of(all));
+        let mut published = Vec::new();
+        let relatives = Relatives::of(all);
         for (archive, catalog) in all {
             if has_published(archive, catalog).await? {
                 published.push(archive.clone());
@@ -320,7 +321,8 @@ fn refuse(
 
 /// Logs the writes that an unattended restore cannot include.
 async fn log_left_out(archive: &Archive) -> Result<(), Error> {
-    let (catalog, folder) = (Catalog::load(archive).await?, cluster_folder(archive.cluster));
+    let catalog = Catalog::load(archive).await?;
+    let folder = cluster_folder(archive.cluster);
     if catalog.awaits_first_backup() {
         let revision = catalog.highest_revision();
         tracing::warn!(

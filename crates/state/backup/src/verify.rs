@@ -101,7 +101,8 @@ pub async fn verify(
     }
     verified.problems.extend(losses);
     if others > 0 {
-        let (count, total) = (restored.len(), restored.len() + others);
+        let count = restored.len();
+        let total = restored.len() + others;
         let scope = format!(
             "restored {count} of {total} full backups, and only looked for the files of the others; --all restores \
              each one"
@@ -117,7 +118,9 @@ fn list_others(
     only: Option<Id>,
     restored: &BTreeSet<&String>,
 ) -> (usize, BTreeSet<String>) {
-    let (timelines, mut kept, mut losses) = (catalog.timelines(), BTreeSet::new(), BTreeSet::new());
+    let timelines = catalog.timelines();
+    let mut kept = BTreeSet::new();
+    let mut losses = BTreeSet::new();
     for timeline in timelines.iter().filter(|one| only.map_or(!one.is_retired, |id| one.id == id)) {
         let expired = expired(timeline, &timelines);
         for manifest in timeline.manifests() {
@@ -148,7 +151,8 @@ async fn check(
     lines: &mut Vec<String>,
     progress: Progress<'_>,
 ) -> Result<Option<HashKv>, Error> {
-    let (name, end) = (&manifest.full.name, manifest.end());
+    let name = &manifest.full.name;
+    let end = manifest.end();
     let work = tempfile::tempdir_in(scratch).map_err(cannot_write(scratch))?;
     let mut replay =
         Replay::download(archive, &manifest.full, work.path(), Budget::Unlimited, progress).await?;
@@ -167,7 +171,8 @@ async fn check(
         reached = Some((&next.full.name, replay.hash()?));
     }
     replay.follow(archive, &manifest.log, Target::Entry(end.index), |entry| entry, progress).await?;
-    let (time, revision) = (time_text(end.time), end.revision);
+    let time = time_text(end.time);
+    let revision = end.revision;
     lines.push(match &reached {
         Some((next, hash)) => {
             format!("{name} and its incremental backups give the same state as {next}: hash {}", hash.hash)

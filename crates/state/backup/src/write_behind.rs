@@ -20,8 +20,8 @@ impl WriteBehind {
     /// Flushes the closed batches of the write buffer, and then removes up to twice as many compacted rows as were flushed. So the store does not grow while compacted rows remain.
     pub(crate) fn start(backend: Backend, store: Store) -> Result<WriteBehind, Error> {
         let write = move || {
-            let (mut rows, mut searches) =
-                (2 * backend.flush_all().map_err(Error::local)?.rows, SEARCH_STEPS);
+            let mut rows = 2 * backend.flush_all().map_err(Error::local)?.rows;
+            let mut searches = SEARCH_STEPS;
             while rows > 0 && searches > 0 {
                 let step = store.compact_step(rows.min(COMPACTION_ROWS)).map_err(Error::local)?;
                 if step.state == ProgressState::Done {

@@ -256,7 +256,8 @@ impl<S: Source> Writer<'_, S> {
     }
 
     async fn round_if_due(&mut self) {
-        let (now, (due, logged)) = (self.source.elapsed(), self.term_state.round_due);
+        let now = self.source.elapsed();
+        let (due, logged) = self.term_state.round_due;
         let is_requested = {
             let state = self.control.state.lock();
             // Without a manifest, flush requests wait for the round after the next full backup.
@@ -272,7 +273,8 @@ impl<S: Source> Writer<'_, S> {
 
     /// Runs a round, and reports its result.
     async fn round(&mut self) -> Result<(), Error> {
-        let (began, logged) = (self.source.elapsed(), self.source.logged());
+        let began = self.source.elapsed();
+        let logged = self.source.logged();
         let waiting = self.control.state.lock().flushes.len();
         self.control.state.lock().progressed_at = Some(Instant::now());
         self.term_state.session.iter_mut().for_each(|session| session.count_uptime(began));
@@ -504,7 +506,8 @@ impl<S: Source> Writer<'_, S> {
             }
             self.is_forced = false;
             self.saved = Some(published.end());
-            let (ranges, full) = (&mut self.term_state.ranges, published.full.moment());
+            let ranges = &mut self.term_state.ranges;
+            let full = published.full.moment();
             match ranges.iter_mut().find(|(from, to)| (from.index..=to.index).contains(&full.index)) {
                 Some((_, to)) => *to = published.end(),
                 None => {
@@ -744,7 +747,8 @@ impl<S: Source> Writer<'_, S> {
                 next => break next == Next::Sweep,
             }
         };
-        let (cache, retention) = (self.term_state.cache.clone(), self.retention());
+        let cache = self.term_state.cache.clone();
+        let retention = self.retention();
         let pruning = async move {
             let surplus = Surplus::of_leader(archive, writer, retention, cache, sweeps).await?;
             for error in &surplus.damage {

@@ -84,13 +84,15 @@ pub fn page(
     current: i64,
     (limit, bytes): (usize, usize),
 ) -> Result<LogResponse, ReadError> {
-    let (filter, is_filtered) = (Filter::of(request), request.filter.is_some());
+    let filter = Filter::of(request);
+    let is_filtered = request.filter.is_some();
     let compact_revision = store.compact_revision().max(0);
     // The revisions that are still to be read.
     let mut oldest = request.from_revision.max(compact_revision + 1);
     let mut newest = if request.to_revision > 0 { request.to_revision } else { current };
     let mut response = LogResponse { compact_revision, is_filtered, ..LogResponse::default() };
-    let (mut read, mut size) = (0, 0);
+    let mut read = 0;
+    let mut size = 0;
     while oldest <= newest {
         if read >= READ_BYTES {
             response.next_revision = if request.oldest_first { oldest } else { newest };

@@ -65,7 +65,8 @@ mod tests {
         let mut lessor = primary();
         // Entry 8 is committed after 3 seconds, and applied after 9.
         for number in 1..=90 {
-            let (committed, applied) = (7 + u64::from(number >= 30), 7 + u64::from(number == 90));
+            let committed = 7 + u64::from(number >= 30);
+            let applied = 7 + u64::from(number == 90);
             assert_eq!(tick(&mut lessor, number, committed, applied), [], "tick {number}");
         }
         let term = lessor.primary_term().unwrap();

@@ -151,7 +151,8 @@ pub struct Lessor {
 impl Lessor {
     /// A lessor without leases that is not the primary.
     pub fn new(config: Config) -> Self {
-        let (leases, key_changes) = (BTreeMap::new(), Changes::default());
+        let leases = BTreeMap::new();
+        let key_changes = Changes::default();
         Lessor { config, leases, primary: None, generations: 0, primary_terms: 0, key_changes }
     }
 

@@ -138,7 +138,9 @@ impl Model {
 
 fn run(seed: u64) {
     let mut rng = Random::new(seed);
-    let (mut real, mut model, mut now) = (Lessor::new(CONFIG), Model::default(), Duration::ZERO);
+    let mut real = Lessor::new(CONFIG);
+    let mut model = Model::default();
+    let mut now = Duration::ZERO;
     let mut attached: BTreeMap<Vec<u8>, LeaseId> = BTreeMap::new();
     for step in 0..400 {
         let context = format!("seed {seed}, step {step}");
@@ -176,7 +178,8 @@ fn run(seed: u64) {
             }
             9 | 10 => {
                 let limit = 1 + rng.below(4) as usize;
-                let (offered, expected) = (real.expired(now, limit), model.expired(now));
+                let offered = real.expired(now, limit);
+                let expected = model.expired(now);
                 assert_eq!(offered.len(), limit.min(expected.len()), "{context}");
                 for id in offered {
                     assert!(expected.contains(&id), "{context}: {id}");
@@ -191,7 +194,8 @@ fn run(seed: u64) {
                     assert_eq!(real.last_checkpoints(now), expected, "{context}");
                     expected.into_iter().collect()
                 } else {
-                    let (due, expected) = (real.checkpoints_due(now, usize::MAX), model.checkpoints_due(now));
+                    let due = real.checkpoints_due(now, usize::MAX);
+                    let expected = model.checkpoints_due(now);
                     assert_eq!(due.into_iter().collect::<BTreeMap<_, _>>(), expected, "{context}");
                     expected
                 };

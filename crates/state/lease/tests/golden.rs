@@ -18,7 +18,8 @@ impl Session {
         let number = |at: usize| words[at].parse::<i64>().unwrap();
         let id = |at: usize| LeaseId(number(at));
         let seconds = |at: usize| Duration::from_secs_f64(words[at].parse().unwrap());
-        let (lessor, now) = (&mut self.lessor, self.now);
+        let lessor = &mut self.lessor;
+        let now = self.now;
         let ids = |ids: Vec<LeaseId>| ids.iter().map(|id| format!(" {}", id.0)).collect::<String>();
         match words[0] {
             "at" => self.now = seconds(1),

@@ -188,7 +188,8 @@ impl Run {
     fn tick(&mut self, lost: bool) {
         let now = self.now;
         let Some(lessor) = self.lead() else { return };
-        let (expired, due) = (lessor.expired(now, 100), lessor.checkpoints_due(now, 100));
+        let expired = lessor.expired(now, 100);
+        let due = lessor.checkpoints_due(now, 100);
         for id in expired {
             let promise = &self.promises[&id];
             assert!(promise.until <= now, "{id} ends at {now:?}, promised was {:?}", promise.until);
@@ -255,7 +256,9 @@ impl Run {
 
 #[test]
 fn no_lease_expires_early_when_leaders_change() {
-    let (mut changes, mut handed_over, mut ended) = (0, 0, 0);
+    let mut changes = 0;
+    let mut handed_over = 0;
+    let mut ended = 0;
     let sample = testkit::seeds::each(0..1_000, |seed| {
         let mut rng = Random::new(seed);
         let mut run = Run::new();

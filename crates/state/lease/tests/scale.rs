@@ -23,7 +23,8 @@ fn many_simultaneous_leases_expire_in_bounded_batches() {
         lessor.grant(LeaseId(id), 60, at).unwrap();
     }
     let mut seen = HashSet::new();
-    let (mut now, mut calls) = (seconds(61), 0);
+    let mut now = seconds(61);
+    let mut calls = 0;
     loop {
         let batch = lessor.expired(now, 500);
         calls += 1;
@@ -134,7 +135,8 @@ fn a_long_lease_gets_few_checkpoints_and_a_leader_change_adds_at_most_a_hundredt
         let mut lessor = Lessor::new(config());
         lessor.grant(LeaseId(1), ttl, Duration::ZERO).unwrap();
         lessor.promote(Duration::ZERO);
-        let (mut checkpoints, mut logged) = (0, ttl);
+        let mut checkpoints = 0;
+        let mut logged = ttl;
         while let Some(now) = lessor.next_event().filter(|now| *now < seconds(ttl as u64)) {
             let left = ttl - now.as_secs() as i64;
             assert!((0..=300.max(ttl / 100)).contains(&(logged - left)), "{logged} s logged, {left} s left");
@@ -184,7 +186,8 @@ fn each_of_many_leases_has_a_checkpoint_after_half_its_time_or_five_minutes() {
 
 #[test]
 fn many_leases_expire_although_each_leader_crashes_after_seconds() {
-    let (mut lessor, mut random) = (with_leases(300, 36_000), testkit::Random::new(1));
+    let mut lessor = with_leases(300, 36_000);
+    let mut random = testkit::Random::new(1);
     (301..1_000).for_each(|id| _ = lessor.grant(LeaseId(id), 20, Duration::ZERO));
     (0..80).for_each(|_| _ = lead(&mut lessor, Duration::from_nanos(random.below(1_000_000)), 5));
     assert_eq!(lessor.len(), 300);

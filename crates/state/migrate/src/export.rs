@@ -110,7 +110,9 @@ pub fn export_in_place(
 fn exported(dirs: &DataDir, kept: PathBuf) -> Result<Exported, Error> {
     let etcd = EtcdMember::read(dirs, usize::MAX)?;
     let (member_id, cluster_id) = log::ids(dirs.wal(), &etcd.metadata)?;
-    let (at, pending_entries, version) = (etcd.at, etcd.entries.len(), etcd.version);
+    let at = etcd.at;
+    let pending_entries = etcd.entries.len();
+    let version = etcd.version;
     Ok(Exported { member_id, cluster_id, at, pending_entries, version, kept })
 }
 

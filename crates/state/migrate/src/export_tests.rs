@@ -15,7 +15,8 @@ use crate::test_member::create_member_with;
 use crate::{Error, Overrides, V2Keys, convert_from_etcd, export_in_place, log};
 
 fn fence(action: FenceAction) -> Vec<u8> {
-    let (action, members) = (action.into(), vec![1]);
+    let action = action.into();
+    let members = vec![1];
     encode(1, &ChangeFence { action, replica: 9, successor: 5, members, ..ChangeFence::default() })
 }
 

@@ -105,7 +105,8 @@ pub fn convert_from_etcd(
         progress(Phase::Opening, found.bytes, found.bytes);
         hash
     };
-    let (index, pending_entries) = (etcd.at.0, etcd.entries.len());
+    let index = etcd.at.0;
+    let pending_entries = etcd.entries.len();
     // A failure is ignored here. The start that follows retries, and reports it.
     let _ = staged.dir().create_db_hard_link();
     let kept = staged.commit()?.member;
@@ -139,7 +140,8 @@ fn is_restored(etcd: &EtcdMember, revision: i64) -> bool {
 
 /// Refuses `--wal-dir` if the database belongs to the WAL in `member/wal` instead. A restore without that flag leaves its WAL there, and the entries in `--wal-dir` would be applied on top of the restored data. A WAL that is merely left over from before the flag is accepted: it begins like the other WAL, or ends before the database.
 fn refuse_foreign_log(dirs: &DataDir) -> Result<(), Error> {
-    let (default, database) = (dirs.with_member(dirs.member().to_owned()), dirs.etcd_database());
+    let default = dirs.with_member(dirs.member().to_owned());
+    let database = dirs.etcd_database();
     let inner = default.wal();
     if default.separate_wal()? == dirs.separate_wal()? || !default.has_wal() {
         return Ok(());

@@ -35,7 +35,8 @@ pub(crate) fn write<'a>(
     hard_state: &HardState,
     entries: impl Iterator<Item = &'a Entry>,
 ) -> Result<(), Error> {
-    let (fs, dir) = (new.file_system(), new.wal());
+    let fs = new.file_system();
+    let dir = new.wal();
     let mut wal = Wal::bootstrap(new.disk(), dir, metadata, fs.wal_options(), None, &[])?;
     // A batch is smaller than the reserve, so one check for each batch keeps the disk from filling up.
     let check_room = || fs.check_reserve(dir).map_err(Error::io("write", dir));

@@ -47,7 +47,8 @@ pub fn convert_lone_database(
 
     let staged = dirs.stage(Replacement::ToCairn)?;
     let new = staged.dir();
-    let (member_id, cluster_id) = (initial_member.member.id, initial_member.cluster_id);
+    let member_id = initial_member.member.id;
+    let cluster_id = initial_member.cluster_id;
     let member = RestoredMember { id: member_id, cluster_id, parent: None, term: None };
     let mut index = Index(0);
     let shared = write_restored(new, member, backend::Options::sequential(), |backend| {

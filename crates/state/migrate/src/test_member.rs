@@ -21,7 +21,8 @@ pub(crate) fn create_member(dirs: &DataDir) {
 pub(crate) fn create_member_with(dirs: &DataDir, entries: u64) {
     let mut writer = bolt::Writer::create(Cursor::new(Vec::new())).unwrap();
     for revision in 2..50 {
-        let (key, value) = (format!("k{revision}").into(), vec![b'v'; 500].into());
+        let key = format!("k{revision}").into();
+        let value = vec![b'v'; 500].into();
         let record = KeyValue {
             key,
             value,

@@ -116,7 +116,8 @@ fn fill(path: &Path, keys: u64, name: impl Fn(u64) -> String) {
     let value = Bytes::from(vec![7; VALUE]);
     let stop = Arc::new(AtomicBool::new(false));
     let flusher = {
-        let (backend, stop) = (backend.clone(), Arc::clone(&stop));
+        let backend = backend.clone();
+        let stop = Arc::clone(&stop);
         std::thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
                 if backend.wait_for_work(Duration::from_millis(10)) {

@@ -24,7 +24,8 @@ fn main() {
         return open(Path::new(path));
     }
     let number = |at: usize, otherwise| arguments.get(at).map_or(otherwise, |number| number.parse().unwrap());
-    let (keys, length) = (number(0, 1_000_000), number(1, 2_000));
+    let keys = number(0, 1_000_000);
+    let length = number(1, 2_000);
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("store");
     fill(&path, keys as u64, length);

@@ -80,7 +80,8 @@ impl Fetch<'_> {
         if !query.keys_only {
             return Ok((Pick::Stored(sorted.into()), more));
         }
-        let (mut headers, mut chunks) = (vec![Record(Bytes::new()); sorted.len()], Chunks::default());
+        let mut headers = vec![Record(Bytes::new()); sorted.len()];
+        let mut chunks = Chunks::default();
         self.visit_stored(&sorted, |at, record| {
             let header = Header::parse(record).expect("a record of the store is an encoded KeyValue");
             headers[at].0 = chunks.encode(&header);

@@ -39,7 +39,8 @@ impl Store {
             let state = self.shared.state.read();
             (state.current, state.compact, self.shared.backend.view()?)
         };
-        let (from, to) = (*revisions.start().max(&0), *revisions.end().min(&current));
+        let from = *revisions.start().max(&0);
+        let to = *revisions.end().min(&current);
         if from < compact_revision {
             return Err(ReadError::Compacted { compact_revision });
         }
@@ -47,7 +48,8 @@ impl Store {
             return Ok(());
         }
         let mut malformed = None;
-        let (first, end) = (Revision::new(from, 0).to_row_key(), Revision::new(to + 1, 0).to_row_key());
+        let first = Revision::new(from, 0).to_row_key();
+        let end = Revision::new(to + 1, 0).to_row_key();
         view.for_each_row(first, end, |row, tombstone, record| {
             let at = Revision::from_row_key(row);
             if is_bump(tombstone, record) {

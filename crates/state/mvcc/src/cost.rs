@@ -64,7 +64,8 @@ impl Store {
                 state.is_committing || (1..state.current).contains(&query.revision),
             )
         };
-        let (live, versions) = (sizes.keys as usize, sizes.versions as usize);
+        let live = sizes.keys as usize;
+        let versions = sizes.versions as usize;
         let record = (sizes.version_bytes / sizes.versions.max(1)) as usize;
         // A count at a past revision visits every node that has changed since then, in the worst case all nodes.
         let counted = if is_past { versions } else { 0 };

@@ -43,7 +43,8 @@ impl IndexSource {
 
     /// Encodes tombstone records for the keys from `first` on that existed before the transaction, until `length` bytes are reached. With a `lease`, only the keys of that lease are included.
     fn read(&self, first: &Bytes, lease: Option<i64>, length: usize) -> Vec<u8> {
-        let (mut records, before) = (Vec::with_capacity(length), self.revision - 1);
+        let mut records = Vec::with_capacity(length);
+        let before = self.revision - 1;
         let visit = |key: &[u8], history: &KeyHistory| {
             if history.visible(before).is_some_and(|version| lease.is_none_or(|id| id == version.lease)) {
                 record::encode_into(&mut records, &Header { key, ..Header::default() });
@@ -158,8 +159,8 @@ impl DeletedKeys {
     pub(crate) fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> usize {
         let next = self.blocks.partition_point(|block| is_before(&block.first_key));
         let Some(number) = next.checked_sub(1) else { return 0 };
-        let (records, Range { start: mut low, end: mut high }) =
-            (self.block(number), self.blocks[number].positions.clone());
+        let records = self.block(number);
+        let Range { start: mut low, end: mut high } = self.blocks[number].positions.clone();
         while low < high {
             let middle = low.midpoint(high);
             let key = key_of(&records[self.place_in(number, middle)]);

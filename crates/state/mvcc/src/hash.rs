@@ -77,7 +77,8 @@ impl Store {
             }
         }
         let snapshot = self.snapshot()?;
-        let (current, compact) = (snapshot.current, snapshot.compact);
+        let current = snapshot.current;
+        let compact = snapshot.compact;
         if revision > current {
             return Err(ReadError::Future { current_revision: current });
         }
@@ -178,7 +179,8 @@ impl Snapshot {
     /// Whether a key was deleted at exactly this revision. A compaction to it keeps the tombstone.
     fn has_tombstone_at(&self, main: i64) -> Result<bool, ReadError> {
         let mut found = false;
-        let (from, to) = (Revision::new(main, 0).to_row_key(), Revision::new(main + 1, 0).to_row_key());
+        let from = Revision::new(main, 0).to_row_key();
+        let to = Revision::new(main + 1, 0).to_row_key();
         self.view.for_each_head(from, to, |_, tombstone, _, _| {
             found = tombstone;
             if found { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -195,7 +197,8 @@ fn hash_rows(
     long_values: LongValues,
 ) -> Result<u32, ReadError> {
     let mut kept = kept.iter().peekable();
-    let (from, to) = (Revision::default().to_row_key(), Revision::new(at.max(-1) + 1, 0).to_row_key());
+    let from = Revision::default().to_row_key();
+    let to = Revision::new(at.max(-1) + 1, 0).to_row_key();
     let hash = view.hash_rows(from, to, long_values, |key| {
         let revision = Revision::from_row_key(key);
         while kept.next_if(|&&kept| kept < revision).is_some() {}

@@ -79,7 +79,8 @@ impl Version {
 
     /// The sizes of a key with this version alone.
     pub(crate) fn sizes(&self) -> Sizes {
-        let (exists, bytes) = (u64::from(!self.is_tombstone()), u64::from(self.length));
+        let exists = u64::from(!self.is_tombstone());
+        let bytes = u64::from(self.length);
         Sizes {
             keys: exists,
             bytes: exists * bytes,

@@ -36,7 +36,8 @@ impl KeyList {
         let Some(start) = self.starts.get(part.start / STRIDE).filter(|_| !part.is_empty()) else {
             return Vec::new();
         };
-        let (mut records, mut chunks) = (Vec::with_capacity(part.len()), Chunks::default());
+        let mut records = Vec::with_capacity(part.len());
+        let mut chunks = Chunks::default();
         let mut position = part.start / STRIDE * STRIDE;
         // The walk stops at `part.end`, which lies within the query's range, so the walked range needs no upper bound.
         Source::latest(&self.index, self.at, None).visit(&KeyRange::From(start.clone()), |key, version| {

@@ -127,7 +127,8 @@ struct Piece {
 
 impl Piece {
     fn read(view: &View, range: Range<RowKey>) -> Result<Piece, ReadError> {
-        let (mut piece, mut batch) = (Piece::default(), Batch::default());
+        let mut piece = Piece::default();
+        let mut batch = Batch::default();
         let mut damaged = None;
         view.for_each_head(range.start, range.end, |key, tombstone, head, length| {
             let at = Revision::from_row_key(key);

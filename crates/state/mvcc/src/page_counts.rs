@@ -52,7 +52,8 @@ impl PageCounts {
         };
         if start.len() <= MAX_KEY_BYTES {
             // Slices would keep the whole request in memory.
-            let (start, end) = (Bytes::copy_from_slice(start), end.map(|end| Bytes::copy_from_slice(end)));
+            let start = Bytes::copy_from_slice(start);
+            let end = end.map(|end| Bytes::copy_from_slice(end));
             // A cached page is replaced only if this page continues it. A page more than `limit` keys away belongs to another client.
             let continued = known.filter(|_| distance <= limit as u64);
             let mut pages = self.0.lock();

@@ -58,7 +58,8 @@ impl Store {
     /// Finds the previous records of `events` in the index, and reads none of them.
     pub fn previous(&self, events: &Events) -> PreviousRecords {
         let state = self.shared.state.read();
-        let (oldest, all) = (state.compact.max(1), 0..events.len());
+        let oldest = state.compact.max(1);
+        let all = 0..events.len();
         let rows = state.row_handles.rows();
         if events.len() <= MAX_KEYS_UNDER_LOCK {
             return PreviousRecords(Lookup::All(find(&state.index, oldest, events, all, rows)));
@@ -74,7 +75,8 @@ impl Store {
 
 /// Looks up the previous records of the events at `positions` in the index. `oldest` is the oldest readable revision.
 fn find(index: &Index, oldest: i64, events: &Events, positions: Range<usize>, rows: Rows) -> Part {
-    let (mut stored, mut offsets) = (Vec::new(), Vec::with_capacity(positions.len() + 1));
+    let mut stored = Vec::new();
+    let mut offsets = Vec::with_capacity(positions.len() + 1);
     offsets.push(0);
     let mut add = |history: Option<&KeyHistory>, main: i64| {
         stored.extend(
@@ -90,8 +92,11 @@ fn find(index: &Index, oldest: i64, events: &Events, positions: Range<usize>, ro
             Span::One(event) => add(index.get(&event.key), event.revision.main),
             Span::Packed(deletions) => {
                 // A walk is much faster than a lookup for each key, as long as few other keys lie between them.
-                let (main, count) = (deletions.revision(0).main, deletions.count());
-                let (mut next, mut others, mut next_key) = (0, count, deletions.key(0));
+                let main = deletions.revision(0).main;
+                let count = deletions.count();
+                let mut next = 0;
+                let mut others = count;
+                let mut next_key = deletions.key(0);
                 index.walk(&KeyRange::From(next_key.clone()), |key, history| {
                     if key == next_key {
                         add(Some(history), main);
@@ -126,7 +131,8 @@ impl PreviousRecords {
     pub fn read(&self, events: Range<usize>) -> Result<Vec<Option<Record>>, ReadError> {
         let mut records = Vec::with_capacity(events.len());
         while records.len() < events.len() {
-            let (next, left) = (events.start + records.len(), events.len() - records.len());
+            let next = events.start + records.len();
+            let left = events.len() - records.len();
             records.extend(
                 self.with_part(next, |part, at| part.read(at..(at + left).min(part.offsets.len() - 1)))?,
             );

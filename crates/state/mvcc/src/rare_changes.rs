@@ -37,7 +37,8 @@ impl RareChanges {
             others if own * ROWS_PER_LOOKUP <= own + others => (budget, usize::MAX),
             others => (budget.min(others as usize / 2), budget / ROWS_PER_LOOKUP as usize),
         };
-        let (mut changes, mut cost) = (RareChanges { rows: Vec::new(), next: to + 1 }, 0);
+        let mut changes = RareChanges { rows: Vec::new(), next: to + 1 };
+        let mut cost = 0;
         let is_too_much = |cost, changes: &RareChanges| {
             cost > keys.saturating_mul(UNCHANGED_PER_KEY) || changes.rows.len() > most_rows
         };

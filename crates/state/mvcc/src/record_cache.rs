@@ -131,9 +131,11 @@ mod tests {
 
     #[test]
     fn every_revision_gets_its_own_record_within_the_capacity() {
-        let (cache, mut random) = (RecordCache::new(CAPACITY), testkit::Random::new(1));
+        let cache = RecordCache::new(CAPACITY);
+        let mut random = testkit::Random::new(1);
         let hits = (0..20_000).filter(|_| {
-            let (main, sub) = (random.below(6_000), random.below(3));
+            let main = random.below(6_000);
+            let sub = random.below(3);
             is_hit(&cache, main, sub, [20, 20, 300, MAX_RECORD, MAX_RECORD + 1][main as usize % 5])
         });
         assert!(hits.count() > 100);

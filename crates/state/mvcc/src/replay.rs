@@ -112,7 +112,8 @@ impl Store {
         filter: &mut dyn FnMut(&[u8]) -> bool,
     ) -> Result<Cost, ReadError> {
         let (_, view) = self.view_from(revision)?;
-        let (mut cost, mut deletions) = (Cost::default(), 0);
+        let mut cost = Cost::default();
+        let mut deletions = 0;
         let bounds = (Revision::new(revision, 0).to_row_key(), Revision::new(revision + 1, 0).to_row_key());
         view.for_each_head(bounds.0, bounds.1, |_, tombstone, head, length| {
             cost.keys += 1;
@@ -286,7 +287,8 @@ mod tests {
 
     #[test]
     fn the_index_finds_the_same_events_as_a_scan() {
-        let (mut found, mut cut) = (0, 0);
+        let mut found = 0;
+        let mut cut = 0;
         for seed in 0..20 {
             let random = &mut testkit::Random::new(seed);
             let backend = Backend::open(Storage::memory(), Options::default()).expect("a store in memory");
@@ -321,8 +323,10 @@ mod tests {
             for _ in 0..30 {
                 store.compact_step(20).expect("a step");
                 let ranges: Vec<KeyRange> = (0..=random.below(3)).map(|_| range(random)).collect();
-                let (from, to) = (compacted + random.below(300) as i64, random.below(700) as i64);
-                let (memory, budget) = (500 << random.below(10), 1 << random.below(8));
+                let from = compacted + random.below(300) as i64;
+                let to = random.below(700) as i64;
+                let memory = 500 << random.below(10);
+                let budget = 1 << random.below(8);
                 let rare = store.rare_history(&ranges.iter().collect::<Vec<_>>(), from, to, memory, budget);
                 let Some(rare) = rare.expect("it can be read") else { continue };
                 let mut filter = |key: &[u8]| ranges.iter().any(|range| range.contains(key));
@@ -351,7 +355,8 @@ mod tests {
             txn.put(Bytes::from_static(b"large"), vec![0; 100_000].into(), 0);
             txn.commit();
         }
-        let (mut next, mut calls) = (2, 0);
+        let mut next = 2;
+        let mut calls = 0;
         while next <= 101 {
             let piece = store.history(next, 101, 1 << 20, &mut |_| false).expect("it can be read");
             assert!(piece.events.is_empty() && piece.next > next);

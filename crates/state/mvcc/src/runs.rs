@@ -161,8 +161,10 @@ impl Cursor {
         };
         self.key.truncate(shared);
         self.key.extend_from_slice(rest);
-        let (version, main) = (number(&mut bytes) as i64, number(&mut bytes) as i64);
-        let (sub, length) = (number(&mut bytes) as u32, number(&mut bytes) as u32);
+        let version = number(&mut bytes) as i64;
+        let main = number(&mut bytes) as i64;
+        let sub = number(&mut bytes) as u32;
+        let length = number(&mut bytes) as u32;
         let mut now = Version { main, create: 0, version, lease: 0, sub, length };
         if version != 0 {
             now.create = main.wrapping_sub(number(&mut bytes) as i64);
@@ -207,8 +209,8 @@ pub(crate) fn merge(runs: Vec<Run>, mut visit: impl FnMut(&[u8], Version)) {
     let filled = || runs.iter().filter(|run| !run.chunks.is_empty()).map(|run| &run.prefix[..]);
     let prefix = filled().reduce(|a, b| &a[..shared(a, b)]).map_or(0, <[u8]>::len);
     for (run, Run { chunks, .. }) in runs.into_iter().enumerate() {
-        let (chunks, version) =
-            (chunks.into_iter(), Version::tombstone(crate::revision::Revision::new(0, 0), 0));
+        let chunks = chunks.into_iter();
+        let version = Version::tombstone(crate::revision::Revision::new(0, 0), 0);
         let mut cursor = Cursor { run, chunks, chunk: Vec::new(), at: 0, key: Vec::new(), head: 0, version };
         if cursor.advance(prefix) {
             cursors.push(Box::new(cursor));

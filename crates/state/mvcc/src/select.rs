@@ -324,7 +324,9 @@ impl KeyOrder {
         } else if self.bytes <= self.max_copied_bytes {
             Pick::Records(self.records)
         } else {
-            let (index, at, query) = (source.index.clone(), source.at, query.clone());
+            let index = source.index.clone();
+            let at = source.at;
+            let query = query.clone();
             Pick::Keys(Box::new(KeyList { index, at, query, lengths: self.lengths, starts: self.starts }))
         };
         (pick, self.more)

@@ -195,7 +195,9 @@ impl WriteTxn<'_> {
 
     /// Deletes the keys that `find` reports, and returns their number. `find` gets the transaction and a callback, which it calls for each key. It also passes the key's lease if the deletion selects keys by lease and not by range.
     fn delete_all(&mut self, find: impl FnOnce(&Self, &mut dyn FnMut(&[u8], Option<i64>))) -> usize {
-        let (mut events, mut packer, mut at) = (Events::default(), Packer::default(), self.next_change());
+        let mut events = Events::default();
+        let mut packer = Packer::default();
+        let mut at = self.next_change();
         let copied: usize = self.overlay.changes().packed().map(|deletions| deletions.rows.kept()).sum();
         find(self, &mut |key, lease| {
             if let Some(keys) = packer.push(key, at, &mut events)
@@ -219,7 +221,8 @@ impl WriteTxn<'_> {
         if self.overlay.is_empty() {
             return None;
         }
-        let (shared, events) = (&self.writer.shared, self.overlay.into_changes());
+        let shared = &self.writer.shared;
+        let events = self.overlay.into_changes();
         // Rows are inserted first, since every version in the index must have its row.
         for event in events.listed() {
             shared.backend.insert_row(event.revision.to_row_key(), event.row());
@@ -227,7 +230,8 @@ impl WriteTxn<'_> {
         for deletions in events.packed() {
             shared.backend.insert_tombstones(Arc::clone(&deletions.rows) as _);
         }
-        let (revision, count) = (self.writer.current + 1, events.len());
+        let revision = self.writer.current + 1;
+        let count = events.len();
         let _long = (count > CHANGES_PER_STEP).then(|| shared.long_commit.lock());
         let mut state = shared.state.write();
         assert_eq!(state.current + 1, revision, "revisions are published one by one");

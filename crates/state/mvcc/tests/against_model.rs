@@ -41,7 +41,8 @@ impl World {
         let (store, writer, _) = Store::open(backend.clone()).unwrap();
         store.set_record_cache(1 << 20);
         let letters = rng.pick(&[2, 5, 12]);
-        let (model, sealed) = (Model::new(), vec![Model::new()]);
+        let model = Model::new();
+        let sealed = vec![Model::new()];
         World { rng, disk, backend, store, writer, model, sealed, begun_from: Vec::new(), letters, bulk: 0 }
     }
 
@@ -128,7 +129,8 @@ impl World {
     }
 
     fn compact(&mut self) {
-        let (low, high) = (self.model.compact - 1, self.model.current + 2);
+        let low = self.model.compact - 1;
+        let high = self.model.current + 2;
         let at = low + self.rng.below((high - low) as u64) as i64;
         let expected = if at <= self.model.compact {
             Err(CompactError::Compacted { compact_revision: self.model.compact })
@@ -277,7 +279,8 @@ fn in_parts(store: &Store, query: &RangeQuery, bytes: usize) -> Result<RangeResu
     let mut result = RangeResult { revision, records: Vec::new(), count, more };
     while result.records.len() < list.len() {
         let next = list.part(result.records.len(), bytes);
-        let (mut lengths, mut part) = (Vec::new(), bytes::BytesMut::new());
+        let mut lengths = Vec::new();
+        let mut part = bytes::BytesMut::new();
         list.write(next.clone(), &mut part, |length, before| {
             lengths.push(length);
             before.put_u8(b'#');
@@ -325,7 +328,8 @@ fn random_value(rng: &mut Random) -> Bytes {
 }
 
 fn random_range(rng: &mut Random, letters: u64) -> KeyRange {
-    let (a, b) = (random_key(rng, letters), random_key(rng, letters));
+    let a = random_key(rng, letters);
+    let b = random_key(rng, letters);
     match rng.below(8) {
         0 | 1 => KeyRange::Key(a),
         2 => KeyRange::From(a),

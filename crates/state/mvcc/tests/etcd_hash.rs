@@ -55,12 +55,14 @@ fn hashes_of_one_history_never_contradict_each_other() {
     let mut changed_hashes = 0;
     for seed in 0..40 {
         let mut random = testkit::Random::new(seed);
-        let (mut ours, mut damaged) = (Ours::new(), Ours::new());
+        let mut ours = Ours::new();
+        let mut damaged = Ours::new();
         ours.run("put a 1");
         damaged.run("txn put a 1; put extra 1");
         let mut taken = Vec::new();
         for _ in 0..16 {
-            let (compacted, current) = (ours.store.compact_revision().max(1), ours.store.current_revision());
+            let compacted = ours.store.compact_revision().max(1);
+            let current = ours.store.current_revision();
             let line = match random.below(5) {
                 0 | 1 if compacted < current => {
                     format!("compact {}", (current - random.below(2)).max(compacted + 1))

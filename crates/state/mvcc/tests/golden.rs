@@ -128,7 +128,8 @@ impl Machine {
                 self.backend = self.disk.open();
                 let opened;
                 (self.store, self.writer, opened) = Store::open(self.backend.clone()).unwrap();
-                let (current, compact) = (self.store.current_revision(), self.store.compact_revision());
+                let current = self.store.current_revision();
+                let compact = self.store.compact_revision();
                 writeln!(
                     self.output,
                     "rev={current} compact={compact} keys={} rows={} leases={}",
@@ -223,7 +224,8 @@ fn answer(output: &mut String, result: Result<RangeResult, ReadError>) {
         Err(error) => return refuse(output, error),
     };
     for kv in result.records.iter().map(Record::decode) {
-        let (key, value) = (String::from_utf8_lossy(&kv.key), String::from_utf8_lossy(&kv.value));
+        let key = String::from_utf8_lossy(&kv.key);
+        let value = String::from_utf8_lossy(&kv.value);
         write!(
             output,
             "{key}={value} create={} mod={} version={}",

@@ -33,7 +33,8 @@ fn a_long_deletion_copies_few_keys_and_has_all_of_them_after_a_compaction() {
         backend.flush_all().unwrap();
 
         // One key is deleted before the others, so that its block differs from the index. Another one is put again.
-        let (first, again) = (9_001, 10_001);
+        let first = 9_001;
+        let again = 10_001;
         let is_deleted =
             |&number: &usize| number % 7 > 0 && number != first && (!is_revocation || number % 5 > 0);
         let deleted: Vec<usize> = (0..KEYS).filter(is_deleted).collect();

@@ -139,7 +139,8 @@ fn the_index_of_a_large_store_is_rebuilt() {
     for revision in [0, 1, current / 3, current - 1] {
         let mut query = RangeQuery::new(KeyRange::all());
         query.revision = revision;
-        let (then, now) = (store.range(&query).unwrap(), reopened.range(&query).unwrap());
+        let then = store.range(&query).unwrap();
+        let now = reopened.range(&query).unwrap();
         assert_eq!((&then.records, then.count), (&now.records, now.count), "at {revision}");
         if revision == 0 {
             let kvs = now.records.iter().map(mvcc::Record::decode);

@@ -30,7 +30,8 @@ fn store_with(value: &'static str) -> (Backend, Store, Writer) {
 
 #[test]
 fn a_snapshot_replaces_cached_records_of_the_same_revision() {
-    let ((backend, store, mut writer), (other, ..)) = (store_with("diverged"), store_with("repaired"));
+    let (backend, store, mut writer) = store_with("diverged");
+    let (other, ..) = store_with("repaired");
     let value = || store.range(&query()).unwrap().records[0].decode().value;
     assert_eq!([value(), value()], ["diverged"; 2]);
     let begun = store.select(&query()).unwrap();

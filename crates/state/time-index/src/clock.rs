@@ -111,7 +111,8 @@ impl Run {
 
 /// The run at position `later` begins at a time before the end of the run at `earlier`, so the clock went back between them. Returns the range of times that this makes unreliable, if the step is larger than [`RESOLUTION`].
 fn contradiction(runs: &[Run], earlier: usize, later: usize, now: i64) -> Option<(i64, i64)> {
-    let (before, after) = (&runs[earlier], &runs[later]);
+    let before = &runs[earlier];
+    let after = &runs[later];
     if before.from - after.until > MAX_UNRELIABLE_SECONDS {
         // The runs are far apart, so one of them is wrong as a whole. That is the earlier run if its times are still in the future, and otherwise the later run.
         return Some(if before.until > now {
@@ -191,7 +192,8 @@ impl ClockHistory {
         let mut known: Vec<(i64, i64)> =
             self.observed.iter().chain(inferred).map(|period| (period.from, period.until)).collect();
         known.sort_unstable();
-        let (mut ranges, mut reached) = (self.unreliable.clone(), from);
+        let mut ranges = self.unreliable.clone();
+        let mut reached = from;
         for (begin, end) in known.into_iter().chain([(until, until)]) {
             if begin - reached > RESOLUTION {
                 ranges.push((reached + 1, begin - 1));

@@ -191,7 +191,10 @@ fn decode(bytes: &[u8]) -> Option<Sample> {
     let (numbers, sum) = bytes.split_at_checked(32)?;
     let mut numbers = numbers.chunks_exact(8).map(|part| part.try_into().map_or(0, i64::from_le_bytes));
     let mut next = || numbers.next().unwrap_or(0);
-    let (time, since, index, revision) = (next(), next(), next() as u64, next());
+    let time = next();
+    let since = next();
+    let index = next() as u64;
+    let revision = next();
     (crc32c::crc32c(&bytes[..32]).to_le_bytes() == *sum)
         .then(|| Sample::new(Moment { time, index, revision }, since))
 }

@@ -74,7 +74,8 @@ impl Map {
     fn summarize(&mut self, at: usize) {
         self.history = None;
         let Some(before) = at.checked_sub(1) else { return self.uptimes.push(0) };
-        let (last, next) = (self.samples[before], self.samples[at]);
+        let last = self.samples[before];
+        let next = self.samples[at];
         let until = next.observed_until();
         let counted = if planted::is("wall-clock-ages-history") { next.moment.time } else { until };
         self.uptimes.push(self.uptimes[before].saturating_add((counted - last.moment.time).max(0)));
@@ -106,7 +107,8 @@ impl Map {
             self.samples[*at].moment.time < time
                 && self.samples.get(at + 1).is_none_or(|next| time <= next.moment.time.max(next.since))
         });
-        let (mut inferred, mut known_until) = (None, None);
+        let mut inferred = None;
+        let mut known_until = None;
         for at in around {
             let found = Found { moment: self.samples[at].moment, rounded_to: None };
             let is_thinned = self.samples.get(at + 1).is_some_and(|next| next.is_merged);
@@ -151,7 +153,9 @@ impl Map {
 
     /// The spans in which the state of the sample at a position was current.
     pub(crate) fn spans_of(&self, at: usize) -> impl Iterator<Item = Span> {
-        let (sample, next, now) = (self.samples[at], self.samples.get(at + 1), self.present.current_at);
+        let sample = self.samples[at];
+        let next = self.samples.get(at + 1);
+        let now = self.present.current_at;
         let open = (next.is_none() && now > sample.moment.time).then(|| sample.span(now));
         let closed = next.map(|next| sample.spans(next)).into_iter().flatten();
         closed.filter(|span| !span.is_inferred || !self.has_observed(span.from, span.until)).chain(open)

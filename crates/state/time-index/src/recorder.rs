@@ -41,7 +41,8 @@ impl Recorder {
     pub(crate) fn read_clock(&mut self, time: i64) -> bool {
         // Two threads read the clock, so readings may arrive out of order by a second.
         let step = self.present.clock.replace(time).map_or(0, |before| time - before);
-        let (is_steady, went_back) = ((-1..=JUMP).contains(&step), time < self.present.current_at - 1);
+        let is_steady = (-1..=JUMP).contains(&step);
+        let went_back = time < self.present.current_at - 1;
         if let Some(confirmed) = self.confirmed_at.filter(|confirmed| time > confirmed + CONFIRMED_FOR) {
             // The last confirmation is too old, so entries may have been in transit since then. The seconds after it are withdrawn.
             let sampled_at = self.recent.last().map_or(0, |last| last.moment.time);

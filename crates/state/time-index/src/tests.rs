@@ -138,7 +138,9 @@ fn a_start_with_a_wrong_clock_gives_no_wrong_revision() {
             if first == 0 && offset < 0 {
                 continue;
             }
-            let (mut samples, mut truth, mut time) = (Vec::new(), Vec::new(), BEGIN);
+            let mut samples = Vec::new();
+            let mut truth = Vec::new();
+            let mut time = BEGIN;
             let mut time_index = TimeIndex::default();
             for (seconds, offset) in [(first, 0), (length, offset), (150, 0)] {
                 time_index = restored(&samples);
@@ -227,7 +229,8 @@ fn times_that_contradict_a_members_own_are_not_inherited() {
 
 #[test]
 fn idle_seconds_that_a_wrong_clock_has_skipped_are_not_inherited() {
-    let (own, other) = (TimeIndex::default(), TimeIndex::default());
+    let own = TimeIndex::default();
+    let other = TimeIndex::default();
     own.applied(7, 7);
     other.applied(7, 7);
     (1_000..1_100).chain(500..510).chain(1_110..1_200).for_each(|time| own.catch_up(time));

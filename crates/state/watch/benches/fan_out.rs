@@ -41,7 +41,8 @@ impl History for Past {
         max_bytes: usize,
         filter: &mut dyn FnMut(&[u8]) -> bool,
     ) -> Result<Chunk, HistoryError> {
-        let (mut events, mut bytes) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut bytes = 0;
         for event in &self.0[from as usize - 2..to as usize - 1] {
             if bytes > max_bytes {
                 return Ok(Chunk { events: events.into(), next: event.revision.main });
@@ -86,7 +87,8 @@ fn put(key: &str, revision: i64) -> Event {
 
 /// Writes all responses of the woken streams into one send buffer, as a connection's task does.
 fn drain(hub: &mut Hub, past: &Past, woken: &mut Vec<StreamId>, out: &mut BytesMut) -> (u64, u64) {
-    let (mut frames, mut bytes) = (0, 0);
+    let mut frames = 0;
+    let mut bytes = 0;
     hub.take_woken(woken);
     for stream in woken.drain(..) {
         while hub.has_more(stream) {
@@ -115,7 +117,8 @@ fn fan_out(watchers: usize, streams: usize, per_batch: i64) {
 
     let batches = (4_000_000 / watchers as i64 / per_batch).max(20);
     let mut revision = 1;
-    let (mut publishing, mut pulling) = (Duration::ZERO, Duration::ZERO);
+    let mut publishing = Duration::ZERO;
+    let mut pulling = Duration::ZERO;
     let mut frames = 0;
     for _ in 0..batches {
         let events: Vec<Event> = (revision + 1..=revision + per_batch).map(|at| put("key", at)).collect();
@@ -150,7 +153,8 @@ fn many_keys(watchers: usize) {
         hub.create(stream, WatchRequest::new(range), 1);
     }
     drain(&mut hub, &past, &mut woken, &mut out);
-    let (mut revision, rounds) = (1, 200_000);
+    let mut revision = 1;
+    let rounds = 200_000;
     let mut publishing = Duration::ZERO;
     for round in 0..rounds {
         revision += 1;
@@ -194,7 +198,9 @@ fn catch_up(kind: &str, past: &dyn History, watchers: usize, revisions: i64, pre
         let request = WatchRequest { start_revision: 2, prev_kv, ..WatchRequest::new(KeyRange::Key(key)) };
         hub.create(stream, request, revisions + 1);
     }
-    let (mut steps, mut frames, mut longest) = (0, 0u64, Duration::ZERO);
+    let mut steps = 0;
+    let mut frames = 0u64;
+    let mut longest = Duration::ZERO;
     let begin = Instant::now();
     while hub.has_more(stream) {
         let start = Instant::now();

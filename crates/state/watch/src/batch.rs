@@ -25,7 +25,8 @@ impl Batch {
         let last = events.revision(events.len().checked_sub(1)?).main;
         let first = events.revision(0).main;
         for pair in events.listed().windows(2) {
-            let (a, b) = (pair[0].revision, pair[1].revision);
+            let a = pair[0].revision;
+            let b = pair[1].revision;
             assert!(a < b, "events out of order: {a:?} before {b:?}");
         }
         Some(Batch { events, first, last })

@@ -59,7 +59,8 @@ impl Hub {
         key: Key,
         history: &dyn History,
     ) -> Result<Option<Chunk>, HistoryError> {
-        let (stream, options) = (&self.subs.streams[stream], &self.subs.options);
+        let stream = &self.subs.streams[stream];
+        let options = &self.subs.options;
         let group = &stream.unsynced.groups[key];
         if group.members.len() > options.step_keys {
             return Ok(None);

@@ -45,7 +45,9 @@ impl DeferredStep {
         history: &dyn History,
         max_memory: usize,
     ) -> Result<Option<Chunk>, HistoryError> {
-        let (ranges, from, to) = (Vec::from_iter(&self.ranges), self.revision, self.newest);
+        let ranges = Vec::from_iter(&self.ranges);
+        let from = self.revision;
+        let to = self.newest;
         let chunk = match history.rare_events(&ranges, from..=to, max_memory, self.step_keys) {
             Ok(Some(chunk)) => Ok(chunk),
             Ok(None) => {

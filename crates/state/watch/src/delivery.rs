@@ -64,7 +64,8 @@ pub(crate) enum Encoded<'a> {
 impl Delivery {
     fn new(events: Events, complete_to: Option<i64>, is_private: bool) -> Arc<Delivery> {
         assert!(!events.is_empty(), "a delivery has events");
-        let (first, last) = (events.revision(0).main, events.revision(events.len() - 1).main);
+        let first = events.revision(0).main;
+        let last = events.revision(events.len() - 1).main;
         // Records count twice because the encoded body holds a copy. The rest is the event itself with
         // its allocations.
         let listed = events.listed().iter().map(|event| 2 * event.record.len() + event.key.len() + 192);
@@ -100,8 +101,10 @@ impl Delivery {
         max_events: usize,
     ) -> Vec<Arc<Delivery>> {
         let mut deliveries = Vec::new();
-        let (mut whole, mut whole_bytes) = (Events::default(), 0);
-        let (mut revision, mut revision_bytes) = (Events::default(), 0);
+        let mut whole = Events::default();
+        let mut whole_bytes = 0;
+        let mut revision = Events::default();
+        let mut revision_bytes = 0;
         let mut close = |revision: &mut Events, revision_bytes: &mut usize| {
             let full = whole_bytes + *revision_bytes > max_bytes || whole.len() + revision.len() > max_events;
             if full && !whole.is_empty() {
@@ -163,7 +166,9 @@ impl Delivery {
         history: &dyn History,
     ) -> Result<Encoded<'_>, HistoryError> {
         let long = |previous: Option<&Arc<dyn Previous>>, sums: &Sums| {
-            let (events, previous, sums) = (Arc::clone(&self.events), previous.cloned(), Arc::clone(sums));
+            let events = Arc::clone(&self.events);
+            let previous = previous.cloned();
+            let sums = Arc::clone(sums);
             Encoded::Long(LongEvents { events, previous, sums, left: 0..self.events.len() })
         };
         if !prev_kv && self.events.has_packed() {

@@ -80,7 +80,8 @@ impl Subscriptions {
         for groups in matches.chunk_by(|(_, one), (_, other)| one == other) {
             let (_, hits) = &groups[0];
             let chosen = hits.iter().flat_map(|positions| events.spans(positions.clone()));
-            let (bytes, count) = (self.options.response_bytes, self.options.response_events);
+            let bytes = self.options.response_bytes;
+            let count = self.options.response_events;
             for delivery in Delivery::cut(chosen, read_to, bytes, count) {
                 for &key in groups.iter().flat_map(|(group, _)| registry.members(*group)) {
                     self.offer(key, &delivery, evicted);
@@ -118,7 +119,8 @@ impl Subscriptions {
 
     /// Adds a delivery to a watcher's queue, if its stream has room.
     fn enqueue(&mut self, key: Key, delivery: &Arc<Delivery>) -> bool {
-        let (watcher, streams) = (&mut self.watchers[key], self.streams.len());
+        let watcher = &mut self.watchers[key];
+        let streams = self.streams.len();
         let stream = &mut self.streams[watcher.stream];
         let in_sync = matches!(watcher.sync, SyncState::Synced(_));
         if in_sync && !has_room(stream, delivery, streams, &self.counts, &self.options) {
@@ -130,7 +132,8 @@ impl Subscriptions {
             stream.last_published = stream.last_published.max(delivery.last);
         }
         if let Some(queued) = watcher.queue.back() {
-            let (before, first) = (queued.delivery.last, delivery.first);
+            let before = queued.delivery.last;
+            let first = delivery.first;
             assert!(before < first, "a watcher gets revision {first} after revision {before}");
         }
         match watcher.queue.back() {

@@ -97,7 +97,8 @@ impl Hub {
 
     /// Numbers for metrics.
     pub fn counts(&self) -> Counts {
-        let (streams, watchers) = (self.subs.streams.len(), self.subs.watchers.len());
+        let streams = self.subs.streams.len();
+        let watchers = self.subs.watchers.len();
         let synced = self.subs.synced.len();
         assert!(synced <= watchers, "{synced} synced watchers of {watchers}");
         let slow_watchers = watchers - synced;

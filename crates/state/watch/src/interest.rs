@@ -75,7 +75,9 @@ impl Interest {
     }
 
     fn may_match(&self, key: &[u8]) -> bool {
-        let (mut lengths, mut state, mut bytes) = (self.lengths.load(Relaxed), SEED, key.iter());
+        let mut lengths = self.lengths.load(Relaxed);
+        let mut state = SEED;
+        let mut bytes = key.iter();
         while lengths != 0 {
             if lengths & 1 == 1 && self.slot(state).load(Relaxed) > 0 {
                 return true;
@@ -153,7 +155,8 @@ mod tests {
     fn keys_between_watched_prefixes_do_not_match() {
         let interest = Interest::default();
         for kind in ["configmaps", "pods"] {
-            let (start, end) = (format!("/registry/{kind}/"), format!("/registry/{kind}0"));
+            let start = format!("/registry/{kind}/");
+            let end = format!("/registry/{kind}0");
             interest.add(&KeyRange::range(start.into(), end.into()));
         }
         assert!(interest.may_match(b"/registry/pods/default/web"));

@@ -136,7 +136,8 @@ impl<V: Default> Intervals<V> {
             return new;
         }
         if self.nodes[new as usize].priority > self.nodes[at as usize].priority {
-            let (start, end) = (self.nodes[new as usize].start.clone(), self.nodes[new as usize].end.clone());
+            let start = self.nodes[new as usize].start.clone();
+            let end = self.nodes[new as usize].end.clone();
             let (left, right) = self.split(at, &start, end.as_ref());
             self.nodes[new as usize].left = left;
             self.nodes[new as usize].right = right;
@@ -175,7 +176,8 @@ impl<V: Default> Intervals<V> {
         let Some(node) = self.nodes.get(at as usize) else { return NIL };
         match node.order(start, end) {
             Ordering::Equal => {
-                let (left, right) = (node.left, node.right);
+                let left = node.left;
+                let right = node.right;
                 self.free.push(at);
                 return self.join(left, right);
             }

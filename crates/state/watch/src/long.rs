@@ -32,7 +32,8 @@ impl Measurement {
     pub fn due(hub: &Hub, stream: StreamId, history: &dyn History) -> Option<Measurement> {
         let open = hub.subs.streams.get(stream.0)?;
         let watcher = hub.subs.watchers.get(open.next_watcher()?)?;
-        let (queued, prev_kv) = (watcher.queue.front()?, watcher.request.prev_kv);
+        let queued = watcher.queue.front()?;
+        let prev_kv = watcher.request.prev_kv;
         if queued.delivery.events.len() <= MANY_EVENTS {
             return None;
         }
@@ -119,7 +120,8 @@ impl LongEvents {
 
     /// Splits off the first whole revisions: as many as fit into `bytes` bytes, but at least one.
     pub(crate) fn take_revisions(&mut self, bytes: usize) -> LongEvents {
-        let (events, fits) = (&self.events, self.end_within(bytes));
+        let events = &self.events;
+        let fits = self.end_within(bytes);
         if fits == self.left.end {
             return self.take_until(fits);
         }
@@ -129,7 +131,8 @@ impl LongEvents {
     }
 
     fn end_within(&self, bytes: usize) -> usize {
-        let (mut from, mut sum) = (self.left.start, 0);
+        let mut from = self.left.start;
+        let mut sum = 0;
         if let Some(sums) = self.sums.get().filter(|_| bytes > PIECE) {
             // The prefix sums skip all whole strides that fit, so only the rest is visited event by event.
             let before = self.size_before(sums, from);

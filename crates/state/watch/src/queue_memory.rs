@@ -43,7 +43,8 @@ impl QueueMemory {
     pub(crate) fn add(&mut self, delivery: &Arc<Delivery>) -> u64 {
         self.bytes += PLACE_BYTES;
         if !self.is_last(delivery) {
-            let (address, weight) = (Arc::as_ptr(delivery) as usize, delivery.weight);
+            let address = Arc::as_ptr(delivery) as usize;
+            let weight = delivery.weight;
             self.bytes += weight;
             self.entries.push_back(Entry { address, weight, deliveries: 0 });
         }

@@ -173,7 +173,8 @@ impl Registry {
     /// the order of their first event. Groups with the same events are adjacent.
     pub(crate) fn match_events(&mut self, events: &Events, from: usize) -> Vec<(u32, Vec<Range<usize>>)> {
         let Registry { keys, ranges, groups, .. } = self;
-        let (mut touched, mut position) = (Vec::new(), from);
+        let mut touched = Vec::new();
+        let mut position = from;
         for span in events.spans(from..events.len()) {
             let (tombstone, count) = match &span {
                 Span::One(event) => (event.tombstone, 1),

@@ -35,7 +35,11 @@ impl Responder<'_> {
         let encoded = |delivery: &'d Arc<Delivery>| {
             delivery.encoded(self.request.prev_kv, self.options.response_bytes, history)
         };
-        let (mut body, mut bytes, mut events, mut header, mut taken) = (Body::Empty, 0, 0, 0, 0);
+        let mut body = Body::Empty;
+        let mut bytes = 0;
+        let mut events = 0;
+        let mut header = 0;
+        let mut taken = 0;
         for delivery in deliveries.clone() {
             let more = match encoded(delivery) {
                 Ok(Encoded::Body(more, _)) => more,

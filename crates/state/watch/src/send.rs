@@ -137,7 +137,8 @@ impl Subscriptions {
     /// revision.
     fn compaction_response(&mut self, watcher: Key, compact_revision: i64) -> Option<Frame> {
         let state = self.watchers.get(watcher)?;
-        let (stream, id) = (state.stream, state.id);
+        let stream = state.stream;
+        let id = state.id;
         self.remove_watcher(watcher);
         self.streams[stream].watchers.insert(id, None);
         Some(self.control(id, 0, |prefix| prefix.canceled().compacted(compact_revision)))

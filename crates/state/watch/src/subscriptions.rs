@@ -58,7 +58,8 @@ impl Subscriptions {
     pub(crate) fn add_unsynced(&mut self, key: Key, position: i64) {
         let watcher = &mut self.watchers[key];
         watcher.min_revision = watcher.min_revision.max(position);
-        let (stream, position) = (watcher.stream, watcher.min_revision);
+        let stream = watcher.stream;
+        let position = watcher.min_revision;
         let group = self.streams[stream].unsynced.at(position);
         self.add_to_group(stream, group, key);
         self.wake(stream);

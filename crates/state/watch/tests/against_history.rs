@@ -111,8 +111,10 @@ impl Run {
 
     fn open(&mut self) {
         let id = self.hub.open_stream();
-        let (watchers, ended) = (BTreeMap::new(), Vec::new());
-        let (expected, progress) = (VecDeque::new(), VecDeque::new());
+        let watchers = BTreeMap::new();
+        let ended = Vec::new();
+        let expected = VecDeque::new();
+        let progress = VecDeque::new();
         self.peers.push(ClientStream {
             id,
             watchers,
@@ -196,7 +198,8 @@ impl Run {
     }
 
     fn create(&mut self, peer: usize) {
-        let (start, end) = (Bytes::from(self.key()), Bytes::from(self.key()));
+        let start = Bytes::from(self.key());
+        let end = Bytes::from(self.key());
         let range = match self.rng.below(6) {
             0 => KeyRange::From(start),
             1..3 => KeyRange::range(start, end),
@@ -211,7 +214,9 @@ impl Run {
         };
         let mut flag = |sides| self.rng.one_in(sides);
         let filters = Filters { no_put: flag(8), no_delete: flag(8) };
-        let (prev_kv, progress_notify, fragment) = (flag(3), flag(2), flag(2));
+        let prev_kv = flag(3);
+        let progress_notify = flag(2);
+        let fragment = flag(2);
         let watch_id = if flag(3) { self.rng.below(8) as i64 - 2 } else { 0 };
         // Notifications of a watcher with id -1 look like answers for the whole stream.
         let progress_notify = progress_notify && watch_id != -1;
@@ -290,7 +295,8 @@ impl Run {
     /// Publishes all revisions, reads all responses, and checks that nothing is missing.
     fn end(&mut self) {
         self.publish();
-        let (current, revision) = (self.store.revision, self.hub.revision());
+        let current = self.store.revision;
+        let revision = self.hub.revision();
         if current > revision {
             self.hub.publish(&Arc::new(self.store.batch(revision + 1, current)));
         }

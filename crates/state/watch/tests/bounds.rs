@@ -65,7 +65,8 @@ impl History for Endless {
         max_bytes: usize,
         filter: &mut dyn FnMut(&[u8]) -> bool,
     ) -> Result<Chunk, HistoryError> {
-        let (mut events, mut bytes) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut bytes = 0;
         for revision in from..=to {
             if bytes > max_bytes {
                 return Ok(Chunk { events: events.into(), next: revision });
@@ -104,7 +105,8 @@ fn all() -> WatchRequest {
 fn a_gibibyte_of_events_is_not_kept_for_streams_that_never_read() {
     let store = Endless::new(256 << 10, 1);
     let mut hub = Hub::new(1);
-    let (stuck, reads) = (hub.open_stream(), hub.open_stream());
+    let stuck = hub.open_stream();
+    let reads = hub.open_stream();
     for watcher in 0..100 {
         let request = WatchRequest { prev_kv: watcher % 2 == 0, ..all() };
         hub.create(stuck, request, 1);
@@ -312,13 +314,15 @@ fn queue_entries_of_stuck_streams_count_against_the_bound() {
     const PLACE: usize = 40;
     for (streams, watchers) in [(80, 100), (2_000, 1), (2, 5_000)] {
         let options = Options { hub_bytes: 1 << 20, ..Options::default() };
-        let (store, mut hub) = (Endless::new(10, 1), Hub::with_options(1, options.clone()));
+        let store = Endless::new(10, 1);
+        let mut hub = Hub::with_options(1, options.clone());
         for _ in 0..streams {
             let stream = hub.open_stream();
             (0..watchers).for_each(|_| hub.create(stream, all(), 1));
         }
         (2..3_000).for_each(|revision| hub.publish(&store.batch(revision)));
-        let (counts, all) = (hub.counts(), streams * watchers);
+        let counts = hub.counts();
+        let all = streams * watchers;
         assert!(counts.pending_events * PLACE <= counts.pending_bytes, "{counts:?}");
         assert!(counts.pending_bytes <= 2 * options.hub_bytes + all * 4 * PLACE, "{counts:?}");
         assert_eq!(counts.slow_watchers, all);
@@ -329,9 +333,10 @@ fn queue_entries_of_stuck_streams_count_against_the_bound() {
 fn a_quiet_watcher_waits_for_one_response_per_other_watcher() {
     testkit::seeds::each(0..30, |seed| {
         let mut random = testkit::Random::new(seed);
-        let (mut store, mut hub) =
-            (Memory::default(), Hub::with_options(1, Options { response_events: 8, ..Options::default() }));
-        let (stream, busy) = (hub.open_stream(), 1 + random.below(20) as usize);
+        let mut store = Memory::default();
+        let mut hub = Hub::with_options(1, Options { response_events: 8, ..Options::default() });
+        let stream = hub.open_stream();
+        let busy = 1 + random.below(20) as usize;
         let of = |key: &'static str| WatchRequest::new(KeyRange::Key(key.into()));
         (0..busy).for_each(|_| hub.create(stream, of("busy"), 1));
         hub.create(stream, of("quiet"), 1);

@@ -79,7 +79,8 @@ impl World {
             "close" => self.hub.close_stream(stream(self)),
             "create" => self.hub.create(stream(self), request(&words[1..]), current),
             "floor" => {
-                let (request, floor) = (request(&words[2..]), words[1].parse().unwrap());
+                let request = request(&words[2..]);
+                let floor = words[1].parse().unwrap();
                 self.hub.create_compacted_to(stream(self), request, current, floor);
             }
             "cancel" => self.hub.cancel(stream(self), words[1].parse().unwrap(), current),
@@ -118,8 +119,10 @@ impl World {
             "counts" => {
                 let c = self.hub.counts();
                 let pending = c.pending_events;
-                let (held, sent) = (c.pending_bytes > 0, c.sent_events);
-                let (all, slow) = (c.watchers, c.slow_watchers);
+                let held = c.pending_bytes > 0;
+                let sent = c.sent_events;
+                let all = c.watchers;
+                let slow = c.slow_watchers;
                 let streams = c.streams;
                 writeln!(
                     out,

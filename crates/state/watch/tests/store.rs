@@ -85,7 +85,8 @@ struct Pair {
 impl Pair {
     fn new(folder: &std::path::Path, seed: u64) -> Pair {
         let state = |name: &str| State::new(folder.join(format!("{seed}.{name}")));
-        let (here, ahead) = (state("here"), state("ahead"));
+        let here = state("here");
+        let ahead = state("ahead");
         // High limits on bytes and no use of the index, since the store and the model would stop at different events.
         let options = Options {
             stream_bytes: 1_500,
@@ -208,7 +209,9 @@ impl Client {
 #[test]
 fn the_store_and_the_model_give_the_same_events() {
     let folder = tempfile::tempdir().unwrap();
-    let (mut events, mut installs, mut ended) = (0, 0, 0);
+    let mut events = 0;
+    let mut installs = 0;
+    let mut ended = 0;
     let sample = testkit::seeds::each(0..16, |seed| {
         let mut rng = Random::new(seed);
         let mut pair = Pair::new(folder.path(), seed);
@@ -233,7 +236,8 @@ fn the_store_and_the_model_give_the_same_events() {
                     next_id += 1;
                     let start =
                         if request.start_revision == 0 { current + 1 } else { request.start_revision };
-                    let (range, filters) = (request.range.clone(), request.filters);
+                    let range = request.range.clone();
+                    let filters = request.filters;
                     clients.insert(
                         (stream, request.watch_id),
                         Client { start, range, filters, next: start, created: false },
@@ -356,7 +360,8 @@ fn packed_deletions_give_the_same_responses_as_single_events() {
     // Without events, the watchers read history. With many others, each key is looked up.
     let responses = |events: Option<watch::Events>, others: usize| {
         let mut hub = Hub::with_options(2, Options { fragment_bytes: 9_000, ..Options::default() });
-        let (stream, idle) = (hub.open_stream(), hub.open_stream());
+        let stream = hub.open_stream();
+        let idle = hub.open_stream();
         (0..others)
             .for_each(|at| hub.create(idle, WatchRequest::new(KeyRange::Key(format!("z{at}").into())), 2));
         for (range, kind) in ranges.iter().flat_map(|range| (0..4).map(move |kind| (range.clone(), kind))) {
@@ -443,7 +448,8 @@ fn limited_steps_leave_long_revisions_to_the_caller_and_give_the_same_events() {
         (events, long_ones)
     };
     let replay = |ranges: &[KeyRange], limit| replay_with(ranges, limit, Options::default().step_keys);
-    let (a, k) = (KeyRange::Key("a".into()), KeyRange::Key("k0007".into()));
+    let a = KeyRange::Key("a".into());
+    let k = KeyRange::Key("k0007".into());
     for ranges in [&[KeyRange::all()][..], &[a.clone(), k, KeyRange::Key("b".into())]] {
         let expected = replay_with(ranges, None, 0).0;
         for limit in [1, 10_000] {
@@ -488,12 +494,14 @@ fn a_measured_deletion_gives_the_same_responses() {
             Hub::with_options(deletion - 1, Options { fragment_bytes: 50_000, ..Options::default() });
         let stream = hub.open_stream();
         for kind in 0..4 {
-            let (prev_kv, fragment) = (kind % 2 == 1, kind >= 2);
+            let prev_kv = kind % 2 == 1;
+            let fragment = kind >= 2;
             hub.create(stream, WatchRequest { prev_kv, fragment, ..WatchRequest::new(KeyRange::all()) }, 0);
         }
         let events = store.history(deletion, i64::MAX, usize::MAX, &mut |_| true).unwrap().events;
         hub.publish(&Arc::new(Batch::new(events).unwrap()));
-        let (mut frames, mut measured) = (Vec::new(), 0);
+        let mut frames = Vec::new();
+        let mut measured = 0;
         loop {
             if let Some(measurement) = watch::Measurement::due(&hub, stream, &store).filter(|_| is_measured) {
                 measurement.run();
@@ -506,7 +514,8 @@ fn a_measured_deletion_gives_the_same_responses() {
             frames.push(frame.to_bytes());
         }
     };
-    let ((expected, _), (frames, measured)) = (responses(false), responses(true));
+    let (expected, _) = responses(false);
+    let (frames, measured) = responses(true);
     assert!(frames == expected && frames.len() > 12);
     assert_eq!(measured, 2, "with and without previous pairs");
 }

@@ -68,7 +68,8 @@ fn respond<T: Send + 'static>(result: Result<Vec<T>>) -> BoxStream<'static, Resu
 impl ObjectStore for Bucket {
     async fn put_opts(&self, to: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
         self.request(1)?;
-        let (mut objects, mut counts) = (self.objects.lock(), self.counts.lock());
+        let mut objects = self.objects.lock();
+        let mut counts = self.counts.lock();
         if options.mode == PutMode::Create && objects.contains_key(to) {
             return Err(Error::AlreadyExists { path: to.to_string(), source: "it exists".into() });
         }

@@ -20,7 +20,8 @@ const KEYS: i64 = 16;
 
 /// The write that makes a revision.
 pub(crate) fn put(revision: i64) -> PutRequest {
-    let (key, value) = (vec![b'a' + (revision % KEYS) as u8], revision.to_le_bytes().to_vec());
+    let key = vec![b'a' + (revision % KEYS) as u8];
+    let value = revision.to_le_bytes().to_vec();
     PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }
 }
 
@@ -99,7 +100,9 @@ pub(crate) fn times(cluster: &mut Cluster) {
 
 /// The backups have the newest keys and those of a time within the retention, and neither too few nor too many full backups.
 pub(crate) fn restores(cluster: &mut Cluster) {
-    let (now, archive, kept) = (cluster.now(), cluster.state.bucket.archive(), Retention::default());
+    let now = cluster.now();
+    let archive = cluster.state.bucket.archive();
+    let kept = Retention::default();
     let counts = cluster.state.bucket.counts.lock().clone();
     for age in [HOUR, HOUR + cluster.below(kept.all - HOUR), kept.all] {
         let time = (now - age).max(BEGIN + 4 * HOUR);
@@ -151,7 +154,8 @@ impl Costs {
     const BASELINE: usize = 6;
 
     pub(crate) fn check(&mut self, cluster: &Cluster, day: i64) {
-        let (state, load_of_day) = (&cluster.state, cluster.calendar.load(day));
+        let state = &cluster.state;
+        let load_of_day = cluster.calendar.load(day);
         let counts = std::mem::take(&mut *state.bucket.counts.lock());
         let logged = state.logged.load(Relaxed) - self.logged;
         self.logged += logged;

@@ -44,7 +44,8 @@ pub(crate) struct Cluster {
 impl Cluster {
     pub(crate) fn new(calendar: Calendar, seed: u64) -> Cluster {
         let (members, files, model, kept_from, compacted) = Default::default();
-        let (state, random) = (Arc::new(State::new()), Random::new(seed));
+        let state = Arc::new(State::new());
+        let random = Random::new(seed);
         let mut cluster = Cluster { calendar, state, members, files, model, kept_from, compacted, random };
         cluster.restart(0..3, 0);
         cluster.commit(StateChange::from(TenancyChange::KeepHistory(KEEP_HISTORY as u64)));
@@ -96,7 +97,8 @@ impl Cluster {
     }
 
     fn commit(&self, command: impl Command) {
-        let (index, revision) = (self.state.commit(&command), self.model.revision());
+        let index = self.state.commit(&command);
+        let revision = self.model.revision();
         self.running().for_each(|member| member.host.moments.applied(index, revision));
     }
 
@@ -121,9 +123,10 @@ impl Cluster {
     }
 
     fn tick_leases(&mut self) {
-        let (now, mut lessor) = (self.now(), self.state.shared.lessor.lock());
-        let (expired, due) =
-            (lessor.expired(seconds(now), usize::MAX), lessor.checkpoints_due(seconds(now), usize::MAX));
+        let now = self.now();
+        let mut lessor = self.state.shared.lessor.lock();
+        let expired = lessor.expired(seconds(now), usize::MAX);
+        let due = lessor.checkpoints_due(seconds(now), usize::MAX);
         drop(lessor);
         if !due.is_empty() {
             let checkpoints =
@@ -143,9 +146,11 @@ impl Cluster {
     }
 
     fn apply_retentions(&mut self) {
-        let (now, revision) = (self.now(), self.model.revision());
+        let now = self.now();
+        let revision = self.model.revision();
         for Member { host, schedules, .. } in self.members.iter_mut().flatten() {
-            let (leads, revision_ago) = (host.leading_term().is_some(), |ago| host.moments.revision_ago(ago));
+            let leads = host.leading_term().is_some();
+            let revision_ago = |ago| host.moments.revision_ago(ago);
             if leads
                 && let Some(due) = kept_history::due(
                     &self.state.shared.cluster.get().tenancy,
@@ -187,7 +192,8 @@ impl Cluster {
 
     /// Kills one member or all, and starts them after so many seconds.
     pub(crate) fn restart(&mut self, members: Range<usize>, downtime: i64) {
-        let (began, successor) = (self.now(), (self.leader() + 1) % 3);
+        let began = self.now();
+        let successor = (self.leader() + 1) % 3;
         members.clone().for_each(|at| self.members[at] = None);
         if members.len() == 3 {
             self.state.time.fetch_add(downtime, Relaxed);

@@ -83,7 +83,8 @@ fn main() {
 }
 
 fn run(calendar: Calendar, seed: u64) {
-    let (mut cluster, mut costs) = (Cluster::new(calendar, seed), Costs::default());
+    let mut cluster = Cluster::new(calendar, seed);
+    let mut costs = Costs::default();
     for day in 0..DAYS {
         if CRASHES.iter().any(|days| days.contains(&day)) {
             for _ in 0..7 {
@@ -112,7 +113,8 @@ fn run(calendar: Calendar, seed: u64) {
 
 /// Each kind of fault has its turn.
 fn fault(cluster: &mut Cluster, turn: u64) {
-    let (leader, seconds) = (cluster.leader(), 15 + cluster.below(2 * HOUR));
+    let leader = cluster.leader();
+    let seconds = 15 + cluster.below(2 * HOUR);
     match turn % 7 {
         0 => cluster.restart(leader..leader + 1, seconds),
         1 => cluster.shift_clocks(leader..leader + 1, 8 * HOUR),

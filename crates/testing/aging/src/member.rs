@@ -42,7 +42,8 @@ pub(crate) struct Host {
 impl Member {
     pub(crate) fn start(id: u64, state: &Arc<State>, file: &[u8]) -> Member {
         let (clock_error, moments, control) = Default::default();
-        let (started, state) = (state.now(), Arc::clone(state));
+        let started = state.now();
+        let state = Arc::clone(state);
         let random = Random::new(3 * started as u64 + id).into();
         let host = Arc::new(Host { id, state, started, random, clock_error, moments, control });
         let journal = Journal::new(1, id);
@@ -51,9 +52,11 @@ impl Member {
         let schedule =
             |period| Schedule::new(AutoCompaction::Periodic(seconds(period)), Duration::ZERO).unwrap();
         let (increments, increment_bytes) = Plan::INCREMENTS;
-        let (hourly, daily) = ("1h".parse().unwrap(), "1d".parse().ok());
+        let hourly = "1h".parse().unwrap();
+        let daily = "1d".parse().ok();
         let plan = Plan { schedule: hourly, increments, increment_bytes, retention: None, drills: daily };
-        let (source, archive) = (Arc::clone(&host), host.state.bucket.archive());
+        let source = Arc::clone(&host);
+        let archive = host.state.bucket.archive();
         let writer =
             Box::pin(async move { drop(backup::run(&*source, &archive, &plan, &source.control).await) });
         Member { host, journal, schedules: AUTO_COMPACTIONS.map(schedule), writer, rewritten: 0 }
@@ -163,7 +166,8 @@ impl Source for Host {
         let taken = apply::snapshot::take(&self.state.backend).unwrap();
         let mut body = taken.write_to(Cursor::new(Vec::new())).unwrap();
         bolt::digest::append(&mut body).unwrap();
-        let (size, (send, pieces)) = (body.get_ref().len() as u64, tokio::sync::mpsc::channel(1));
+        let size = body.get_ref().len() as u64;
+        let (send, pieces) = tokio::sync::mpsc::channel(1);
         send.try_send(Ok(body.into_inner().into())).unwrap();
         Ok(PendingFull { moment: self.moments.newest(self.time()), meta: taken.meta().clone(), size, pieces })
     }

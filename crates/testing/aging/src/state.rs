@@ -51,7 +51,8 @@ impl State {
 
     /// Applies a command, and returns its index.
     pub(crate) fn commit(&self, command: &impl Command) -> u64 {
-        let (mut machine, mut log) = (self.machine.lock(), self.log.lock());
+        let mut machine = self.machine.lock();
+        let mut log = self.log.lock();
         let index = machine.applied().0.0 + 1;
         let data = raft_request::encode_as(&RequestHeader { id: index, ..RequestHeader::default() }, command);
         let entry =

@@ -136,7 +136,8 @@ impl Check {
         let mut random = Random::new(seed);
         let disk = Disk::new(image);
         let mut member = Member::start(&disk, &self.plan, seed).map_err(|e| format!("recovery: {}", e.0))?;
-        let (first, last) = (member.recovered(), history.last());
+        let first = member.recovered();
+        let last = history.last();
         if first < acknowledged {
             return Err(format!("entry {acknowledged} was acknowledged, the log ends at {first}"));
         }
@@ -206,7 +207,8 @@ pub fn run_workload(
 pub fn compare(member: &Member, model: &Model, random: &mut Random) -> Result<(), String> {
     let store = &member.shared().store;
     let equal = |what: &str, found: &dyn std::fmt::Debug, wanted: &dyn std::fmt::Debug| {
-        let (found, wanted) = (format!("{found:?}"), format!("{wanted:?}"));
+        let found = format!("{found:?}");
+        let wanted = format!("{wanted:?}");
         if found == wanted { Ok(()) } else { Err(format!("{what} is {found}, not {wanted}")) }
     };
     equal("the revision", &store.current_revision(), &model.revision)?;

@@ -217,7 +217,8 @@ impl Medium {
 
     /// The sectors of a file that were written or cut off since its last sync.
     fn unsynced_sectors(&self, inode: Inode) -> BTreeSet<u64> {
-        let (mut sectors, mut before) = (BTreeSet::new(), self.durable.files[&inode].len);
+        let mut sectors = BTreeSet::new();
+        let mut before = self.durable.files[&inode].len;
         for pending in self.pending.iter().filter(|pending| pending.change.file() == Some(inode)) {
             match pending.change {
                 Change::Sector { sector, .. } => _ = sectors.insert(sector),

@@ -325,7 +325,8 @@ impl State {
     /// Writes to the page cache. The sector in which a write begins is unsynced even if no byte of it was written.
     pub(crate) fn write(&mut self, inode: Inode, offset: u64, data: &[u8]) {
         let Some(file) = self.cache.files.get_mut(&inode) else { return };
-        let (before, end) = (file.len, offset + data.len() as u64);
+        let before = file.len;
+        let end = offset + data.len() as u64;
         file.write(offset, data);
         let pages = (offset / PAGE..end.div_ceil(PAGE)).map(|page| file.page(page)).collect();
         if end > before {

@@ -86,7 +86,8 @@ impl Model {
     /// Applies one entry of the log.
     pub fn apply(&mut self, data: &[u8]) {
         let Ok(request) = InternalRaftRequest::decode(data) else { return };
-        let (before, mut sub) = (self.revision, 0);
+        let before = self.revision;
+        let mut sub = 0;
         if let Some(put) = &request.put {
             if self.may_put(put) {
                 self.put(put, &mut sub);

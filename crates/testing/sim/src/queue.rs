@@ -26,7 +26,8 @@ impl<T> Queue<T> {
         let time = time.max(self.now);
         // A plain loop, because tests run unoptimised, where the generic searches and heaps of `std` are slow.
         let events = self.events.as_slice();
-        let (mut low, mut high) = (0, events.len());
+        let mut low = 0;
+        let mut high = events.len();
         while low < high {
             let middle = (low + high) / 2;
             if events[middle].0 > time { low = middle + 1 } else { high = middle }

@@ -83,7 +83,8 @@ impl Tree {
     fn create_entry(&self, path: &Path, contents: impl FnOnce(u64) -> String) -> io::Result<()> {
         // Images of the disk outlive their processes, so no counter of a process is unique.
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        let (number, flat) = (NEXT.fetch_add(1, Ordering::Relaxed), self.flat(path)?);
+        let number = NEXT.fetch_add(1, Ordering::Relaxed);
+        let flat = self.flat(path)?;
         if self.disk.stat(&flat).is_some() {
             return Err(ErrorKind::AlreadyExists.into());
         }
@@ -171,7 +172,8 @@ impl FileSystem for Tree {
     }
 
     fn hard_link(&self, file: &Path, name: &Path) -> io::Result<()> {
-        let (file, path) = (self.flat(file)?, self.flat(name)?);
+        let file = self.flat(file)?;
+        let path = self.flat(name)?;
         let mut state = self.disk.call(Call::Other, true)?;
         let inode = state.inode(&file)?;
         state.change(Change::Create { path, inode });
@@ -211,9 +213,11 @@ impl FileSystem for Tree {
             Renames::Plain => return Err(ErrorKind::Unsupported.into()),
             Renames::None => return Err(ErrorKind::CrossesDevices.into()),
         }
-        let (one, other) = (self.flat(one)?, self.flat(other)?);
+        let one = self.flat(one)?;
+        let other = self.flat(other)?;
         let mut state = self.disk.call(Call::Other, true)?;
-        let (first, second) = (state.inode(&one)?, state.inode(&other)?);
+        let first = state.inode(&one)?;
+        let second = state.inode(&other)?;
         state.change(Change::Exchange { path: one, inode: second, other: (other, first) });
         Ok(())
     }
@@ -252,7 +256,8 @@ struct SiblingsOf {
 
 impl Siblings for SiblingsOf {
     fn create(&self) -> io::Result<Target<'static>> {
-        let (tree, database) = (self.tree.clone(), self.database.clone());
+        let tree = self.tree.clone();
+        let database = self.database.clone();
         let new = database.with_extension("redb.installing");
         let medium = Box::new(tree.disk.storage(&tree.flat(&new)?));
         let install = Box::new(move || {

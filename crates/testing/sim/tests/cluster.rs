@@ -171,7 +171,8 @@ fn a_forwarded_renewal_goes_to_a_new_leader_at_once() {
 
 #[test]
 fn compaction_floors_never_decrease_and_bound_each_clients_reads() {
-    let (mut all, mut wrong) = (sim::cluster::FloorCounts::default(), Vec::new());
+    let mut all = sim::cluster::FloorCounts::default();
+    let mut wrong = Vec::new();
     let sample = Sample::of(1..7);
     testkit::seeds::run(Bounds::of(sample.seeds.clone()), sim::cluster::tenants, |seed, result, _| {
         match result {
@@ -191,7 +192,8 @@ fn compaction_floors_never_decrease_and_bound_each_clients_reads() {
 
 /// The results of these seeds of a scenario. Panics if one fails.
 fn results<T: Send>(name: &str, seeds: Range<u64>, run: fn(u64) -> Result<T, String>) -> Vec<T> {
-    let (mut results, mut wrong) = (Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut wrong = Vec::new();
     testkit::seeds::run(Bounds::of(of(seeds)), run, |seed, result, _| match result {
         Ok(result) => results.push(result),
         Err(error) => wrong.push(format!("cargo sim only {name} {seed}: {error}")),
@@ -252,7 +254,8 @@ fn all_64_link_masks_heal_to_one_leader_within_ten_election_timeouts() {
         let times = LASTS.map(|lasts| sim::cluster::links::heal(mask * 3 + lasts, 3, &cut, lasts));
         times.into_iter().collect::<Result<Vec<u64>, String>>()
     };
-    let (mut longest, mut wrong) = (0, Vec::new());
+    let mut longest = 0;
+    let mut wrong = Vec::new();
     testkit::seeds::run(
         Bounds::of(of(0..64)),
         |seed| heal(link_mask(seed)),
@@ -274,7 +277,8 @@ fn a_deposed_leader_admits_no_machine() {
 /// Whatever a disk turns over in log or store, its member starts with all that it had, or comes back without its data.
 #[test]
 fn members_detect_corrupt_data_and_rejoin_after_a_repair() {
-    let (mut repaired, mut wrong) = (0, Vec::new());
+    let mut repaired = 0;
+    let mut wrong = Vec::new();
     // The range begins near a seed with a repair, which saves time.
     let sample = Sample::of(7..47);
     testkit::seeds::run(
@@ -291,7 +295,8 @@ fn members_detect_corrupt_data_and_rejoin_after_a_repair() {
 
 #[test]
 fn repairs_make_nothing_worse_under_two_faults_at_once() {
-    let (mut all, mut wrong) = (sim::cluster::RepairCounts::default(), Vec::new());
+    let mut all = sim::cluster::RepairCounts::default();
+    let mut wrong = Vec::new();
     let sample = Sample::of(1..41);
     testkit::seeds::run(
         Bounds::of(sample.seeds.clone()),
@@ -316,7 +321,8 @@ fn repairs_make_nothing_worse_under_two_faults_at_once() {
 
 #[test]
 fn the_same_seed_reproduces_the_same_history() {
-    let (mut traces, mut wrong) = (BTreeSet::new(), Vec::new());
+    let mut traces = BTreeSet::new();
+    let mut wrong = Vec::new();
     let bounds = Bounds::of(of(1..5));
     let twice = |seed| Ok((sim::cluster::storm(seed)?, sim::cluster::storm(seed)?));
     testkit::seeds::run(bounds, twice, |seed, result, _| match result {

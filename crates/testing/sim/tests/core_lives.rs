@@ -16,7 +16,8 @@ fn no_invariant_breaks_under_faults() {
 fn the_same_seed_reproduces_the_same_history() {
     let mut traces = std::collections::BTreeSet::new();
     for seed in of(1_000..1_030) {
-        let (first, second) = (Run::new(seed).execute(), Run::new(seed).execute());
+        let first = Run::new(seed).execute();
+        let second = Run::new(seed).execute();
         assert_eq!((first.trace, first.events), (second.trace, second.events), "seed {seed}");
         traces.insert(first.trace);
     }

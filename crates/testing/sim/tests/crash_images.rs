@@ -8,7 +8,9 @@ use testkit::seeds::{Bounds, Sample};
 
 /// Runs seeds on all cores, and returns the number of crashes.
 fn run(what: &str, plan: &Plan, seeds: Range<u64>, commands: u64, effort: Effort) -> u64 {
-    let (mut images, mut second, mut shorter) = (0, 0, 0);
+    let mut images = 0;
+    let mut second = 0;
+    let mut shorter = 0;
     let mut wrong = Vec::new();
     let live = |seed| {
         let mut check = Check::new(plan.clone());

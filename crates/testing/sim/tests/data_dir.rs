@@ -125,7 +125,8 @@ impl Case {
 /// Calls `check` with disks that a loss of power can leave after each recorded call from `first` on, and with whether the work
 /// had returned by then.
 fn lose_power_anywhere(disk: &Disk, first: usize, mut check: impl FnMut(&Disk, bool)) {
-    let (mut point, mut random) = (CrashPoint::new(disk), Random::new(1));
+    let mut point = CrashPoint::new(disk);
+    let mut random = Random::new(1);
     while point.advance() {
         if point.position() >= first {
             for image in point.images(IMAGES, &mut random) {
@@ -161,7 +162,8 @@ fn a_replacement_is_atomic_under_errors_kills_and_interrupted_recovery() {
                 if case.replace(&disk).is_ok() && !disk.has_failed() {
                     break;
                 }
-                let (has_failed, disk) = (disk.has_failed(), disk.restart());
+                let has_failed = disk.has_failed();
+                let disk = disk.restart();
                 let first = disk.position();
                 let is_new = case.recover(&disk);
                 if is_new && !has_failed {
@@ -265,7 +267,9 @@ fn power_loss_during_a_restore_never_allows_an_empty_start() {
     for case in Restore::all() {
         let disk = Disk::new(&case.before());
         case.run(&disk).unwrap();
-        let (mut outcomes, mut point, mut random) = ([0, 0], CrashPoint::new(&disk), Random::new(1));
+        let mut outcomes = [0, 0];
+        let mut point = CrashPoint::new(&disk);
+        let mut random = Random::new(1);
         let mut is_recorded = false;
         while point.advance() {
             let mut is_always_recorded = true;
@@ -299,8 +303,10 @@ fn errors_and_kills_during_a_restore_never_allow_an_empty_start() {
                 if result.is_ok() && !disk.has_failed() {
                     break;
                 }
-                let (has_failed, disk) = (disk.has_failed(), disk.restart());
-                let (first, is_restored) = (disk.position(), case.recover(&disk));
+                let has_failed = disk.has_failed();
+                let disk = disk.restart();
+                let first = disk.position();
+                let is_restored = case.recover(&disk);
                 assert!(is_restored || result.is_err(), "{case:?} at {calls}");
                 if is_restored && !has_failed {
                     lose_power_anywhere(&disk, first, |disk, _| _ = case.recover(disk));

@@ -71,7 +71,8 @@ fn check_next_starts(run: &FailedRun, acknowledged_before: u64, n: u64) -> u64 {
 #[test]
 fn an_error_at_any_disk_call_loses_no_acknowledged_entry() {
     for seed in testkit::seeds::of(5..8) {
-        let (mut n, mut images) = (0, 0);
+        let mut n = 0;
+        let mut images = 0;
         loop {
             n += 1;
             let run = fail_at(n, &Image::default(), &History::default(), seed);
@@ -102,7 +103,8 @@ fn recovery_survives_an_error_at_each_disk_call() {
         }
         start = crash_point.image(|_| false);
     }
-    let (mut n, mut images) = (0, 0);
+    let mut n = 0;
+    let mut images = 0;
     loop {
         n += 1;
         let run = fail_at(n, &start, &first.history, seed + 1);

@@ -272,7 +272,8 @@ fn recover(disk: &Disk, acknowledged: u64, reference: &Reference) -> Outcome<Mem
 /// So the new file is synced before it is renamed, and the directory before the log is released.
 #[test]
 fn snapshot_install_survives_power_loss_at_every_disk_call() {
-    let (mut images, mut again) = (0, 0);
+    let mut images = 0;
+    let mut again = 0;
     let sample = testkit::seeds::each(1..3, |seed| {
         let reference = Reference::new(seed, 40);
         let disk = Disk::new(&Image::default());

@@ -95,7 +95,10 @@ fn the_same_seed_reproduces_the_same_run() {
 
 #[test]
 fn promotions_and_reverts_that_crash_at_any_step_leave_one_side_with_all_writes() {
-    let (mut promoted, mut resumed, mut reverts, mut crashes) = (0, 0, 0, 0);
+    let mut promoted = 0;
+    let mut resumed = 0;
+    let mut reverts = 0;
+    let mut crashes = 0;
     let sample = testkit::seeds::each(0..500, |seed| {
         let report = sim::replicas::promotion::run(seed).unwrap();
         promoted += u64::from(report.is_promoted);

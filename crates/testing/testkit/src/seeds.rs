@@ -28,7 +28,8 @@ impl Sample {
             let text = std::env::var(name).ok()?;
             Some(text.parse::<u64>().unwrap_or_else(|_| panic!("{name}={text} is no number")))
         };
-        let (first_seed, length) = (number("SEED"), all.end - all.start);
+        let first_seed = number("SEED");
+        let length = all.end - all.start;
         let are_all = std::env::var("SEEDS").is_ok_and(|seeds| seeds == "all");
         let count = if are_all { Some(length) } else { number("SEEDS") };
         let count = count.unwrap_or(if first_seed.is_some() { 1 } else { (length / 10).max(1) });
@@ -118,7 +119,9 @@ pub fn run<T>(
     run: impl Fn(u64) -> Result<T, String> + Sync,
     add: impl FnMut(u64, Result<T, String>, Duration) + Send,
 ) {
-    let (next, stop, started) = (AtomicU64::new(0), AtomicBool::new(false), Instant::now());
+    let next = AtomicU64::new(0);
+    let stop = AtomicBool::new(false);
+    let started = Instant::now();
     let added = Mutex::new((add, 0));
     let work = || {
         while !stop.load(Ordering::Relaxed) && bounds.time.is_none_or(|time| started.elapsed() < time) {
@@ -127,7 +130,8 @@ pub fn run<T>(
                 return;
             }
             let seed = bounds.from + number;
-            let (began, cpu) = (Instant::now(), cpu_time());
+            let began = Instant::now();
+            let cpu = cpu_time();
             let result = catch_unwind(AssertUnwindSafe(|| run(seed))).unwrap_or_else(|panic| {
                 let text = panic.downcast_ref::<String>().map(String::as_str);
                 let text = text.or_else(|| panic.downcast_ref::<&str>().copied());

@@ -20,7 +20,8 @@ async fn full(plan: Plan, keys: usize) -> Result<Cluster> {
 }
 
 async fn fill(cluster: &Cluster, keys: usize) -> Result<()> {
-    let (mut client, mut written) = (cluster.client(&[0]).await?, 0);
+    let mut client = cluster.client(&[0]).await?;
+    let mut written = 0;
     while client.put(format!("/big/{}", written % keys), vec![0; 120_000], None).await.is_ok() {
         written += 1;
         ensure!(written < 200, "the quota has no effect");
@@ -88,7 +89,8 @@ async fn a_member_that_is_down_is_named_as_the_reason_why_writes_do_not_resume()
     cluster.kill(2)?;
     let channel = tonic::transport::Channel::from_shared(cluster.endpoint(0))?.connect().await?;
     retry("the alarm is raised", async || {
-        let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Nospace.into());
+        let action = AlarmAction::Activate.into();
+        let alarm = AlarmType::Nospace.into();
         MaintenanceClient::new(channel.clone()).alarm(AlarmRequest { action, member_id, alarm }).await
     })
     .await?;
@@ -102,7 +104,8 @@ async fn a_member_that_is_down_is_named_as_the_reason_why_writes_do_not_resume()
 async fn an_alarm_without_a_member_is_reported_as_persistent() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(1)).await?;
     let channel = tonic::transport::Channel::from_shared(cluster.endpoint(0))?.connect().await?;
-    let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Nospace.into());
+    let action = AlarmAction::Activate.into();
+    let alarm = AlarmType::Nospace.into();
     MaintenanceClient::new(channel).alarm(AlarmRequest { action, member_id: 0, alarm }).await?;
     let problem = raised(&cluster, 0, Kind::QuotaReached, "It stays until").await?;
     paste(&cluster, 0, &problem.command)?.ok()?;

@@ -66,21 +66,25 @@ struct Seen {
 }
 
 fn run(seed: u64, seen: &mut Seen) {
-    let (mut random, budget) = (Random::new(seed), budget(Mode::Enforce, 0));
+    let mut random = Random::new(seed);
+    let budget = budget(Mode::Enforce, 0);
     let mut pick = move |count: usize| random.below(count as u64) as usize;
     let class = |at: usize| if at == 7 { Class::Priority } else { Class::Normal };
     let clients: Vec<_> =
         (0..1 << pick(6)).map(|at| Client { class: class(at), ..client(["a", "b"][at % 2]) }).collect();
     // Each seed has its own mix. Callers repeat their calls, so that new ones keep arriving behind those that wait.
-    let (callers, stalled_in_100, watchers_per_second) = (20 + pick(150), pick(3), pick(3));
-    let (mut calls, mut watchers) = (Vec::<Call>::new(), Vec::new());
+    let callers = 20 + pick(150);
+    let stalled_in_100 = pick(3);
+    let watchers_per_second = pick(3);
+    let mut calls = Vec::<Call>::new();
+    let mut watchers = Vec::new();
     let used = |calls: &[Call], watchers: usize| {
         BASE + watchers * MIB / 4 + calls.iter().map(Call::memory).sum::<usize>()
     };
     for second in 0..SECONDS {
         while calls.len() < callers {
-            let (client, resource) =
-                (clients[pick(clients.len())].clone(), [Resource::Requests, Resource::Parts][pick(2)]);
+            let client = clients[pick(clients.len())].clone();
+            let resource = [Resource::Requests, Resource::Parts][pick(2)];
             let is_huge = second == 10 && calls.iter().all(|call| call.bytes < 8 * MIB);
             let bytes = if is_huge { 16 * MIB } else { [20_000, 300_000, MIB][pick(3)] };
             let pause = (pick(100) >= stalled_in_100).then(|| [1, 1, 1, 1, 1, 1, 1, 9][pick(8)]);

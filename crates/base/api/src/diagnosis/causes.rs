@@ -131,7 +131,8 @@ fn merged<'a>(reports: &[Report<'a>]) -> Vec<Entry<'a>> {
     // Each entry shows the text of its first problem, so the best advice is sorted first. A problem with a command has the most exact advice. `cairn alarm disarm` comes after other commands, because the member that advises it may be the only one with free space.
     problems.sort_by_key(|(_, one)| (one.command.is_empty(), one.command == "cairn alarm disarm"));
     let mut places: BTreeMap<(String, Severity, String), usize> = BTreeMap::new();
-    let (mut found, mut shown) = (Vec::new(), BTreeSet::new());
+    let mut found = Vec::new();
+    let mut shown = BTreeSet::new();
     for (reporter, problem) in problems {
         let subjects = subjects(reporter, &problem, reports);
         let (identity, adds_facts) = identity(&problem, &subjects, reports);
@@ -163,7 +164,8 @@ fn add_missing_overview<'a>(found: &mut Vec<Entry<'a>>, report: &Report<'a>, rep
         found.retain(|one| !is_about(one) || is_disconnected(one));
     }
     if let Some(entry) = found.iter_mut().find(|one| is_disconnected(one)) {
-        let (name, urls) = (report.name, report.peer_urls.join(","));
+        let name = report.name;
+        let urls = report.peer_urls.join(",");
         let peer = dial_failure(report.views(reports)).unwrap_or(&urls);
         return entry.details.push(format!("{name}: {why} (peer URL {peer})"));
     }

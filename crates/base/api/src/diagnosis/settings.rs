@@ -53,7 +53,8 @@ pub(super) fn differences<'a>(reports: &[Report<'a>]) -> Vec<(&'a str, Problem)>
         for (flag, value) in process.values() {
             let Some((usual, owners)) = most_common(flag, &members, leader) else { continue };
             if value != usual {
-                let (name, owners) = (process.name, listed(&owners));
+                let name = process.name;
+                let owners = listed(&owners);
                 let fact = format!(
                     "--{flag} is {value} on {name}, but {usual} on {owners}, so clients are treated differently."
                 );

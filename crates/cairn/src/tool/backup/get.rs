@@ -22,7 +22,8 @@ pub(super) fn get(call: &Call) -> Result<String, Failure> {
     }
     let bytes = go_compat::text::bytes(key);
     let range = if is_set("prefix") { KeyRange::prefix(&bytes) } else { KeyRange::Key(bytes) };
-    let (wanted, store) = (wanted(call)?, store(call)?);
+    let wanted = wanted(call)?;
+    let store = store(call)?;
     let (cluster, state, pairs) = block_on(async || {
         let choice = store.choose(wanted).await?;
         let (found, pairs) = backup::get(&choice.archive, wanted, &range).await?;

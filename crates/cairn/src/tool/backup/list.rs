@@ -9,7 +9,8 @@ use super::{block_on, store};
 use crate::tool::print::Format;
 
 pub(super) fn list(call: &Call) -> Result<String, Failure> {
-    let (format, store) = (Format::parse(call.flags.text("write-out"))?, store(call)?);
+    let format = Format::parse(call.flags.text("write-out"))?;
+    let store = store(call)?;
     let clusters = block_on(async || {
         let mut clusters = Vec::new();
         for archive in store.all().await? {
@@ -93,7 +94,8 @@ impl Listing {
     }
 
     fn summary(&self) -> String {
-        let (cluster, mut text) = (&self.cluster, String::new());
+        let cluster = &self.cluster;
+        let mut text = String::new();
         for Restorable { timeline, ranges, gaps, .. } in &self.timelines {
             if self.timelines.len() > 1 {
                 let parent = timeline.newest().parent;
@@ -109,14 +111,17 @@ impl Listing {
             }
             text.extend(gaps.iter().map(|gap| format!("cluster {cluster}: gap, {gap} cannot be restored\n")));
             for (from, to) in ranges {
-                let (begin, end, first, last) =
-                    (time_text(from.time), time_text(to.time), from.revision, to.revision);
+                let begin = time_text(from.time);
+                let end = time_text(to.time);
+                let first = from.revision;
+                let last = to.revision;
                 text += &format!(
                     "cluster {cluster}: can be restored to any time from {begin} to {end}, revisions \
                      {first} to {last}\n"
                 );
                 for (from, until) in timeline.unknown_times((*from, *to)) {
-                    let (from, until) = (time_text(from), time_text(until));
+                    let from = time_text(from);
+                    let until = time_text(until);
                     text += &format!(
                         "  from {from} to {until}, restore by revision, not by time: a member was down, or \
                          a clock was wrong\n"

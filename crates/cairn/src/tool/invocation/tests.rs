@@ -154,7 +154,9 @@ fn all_spellings_of_a_command_give_one_call() {
 }
 
 fn check_command(path: &[&'static Command], programs: &[&str], random: &mut Random) {
-    let (command, names, path) = (path[path.len() - 1], words(&ctl::names(&path[1..])), ctl::inherited(path));
+    let command = path[path.len() - 1];
+    let names = words(&ctl::names(&path[1..]));
+    let path = ctl::inherited(path);
     let all = known(&path);
     let name = random.pick(&all[..all.len() - 1]).name;
     let flag = all.iter().find(|flag| flag.name == name).unwrap();

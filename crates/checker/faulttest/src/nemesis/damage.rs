@@ -45,7 +45,8 @@ impl Nemesis<'_> {
         for &index in targets {
             let directory = cluster.directory(index);
             let file = choose_file(&directory, run.options.has_explicit_faults, &mut random)?;
-            let (path, file_random) = (directory.join(&file), random.fork());
+            let path = directory.join(&file);
+            let file_random = random.fork();
             let change =
                 tokio::task::spawn_blocking(move || damage_file(&path, scheduled.fault, file_random))
                     .await??;

@@ -39,9 +39,11 @@ pub(super) fn stale_value(read: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> 
 
 /// Proves that `call` saw a version of a register although a newer version existed before the call began.
 pub(super) fn stale_version(call: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> {
-    let (found, late) = (call.version()?.saturating_sub(call.operation.is_write().into()), call.operation);
+    let found = call.version()?.saturating_sub(call.operation.is_write().into());
+    let late = call.operation;
     let newer = calls.iter().find(|other| other.operation.precedes(late) && other.version() > Some(found))?;
-    let (client, version) = (late.process, newer.version()?);
+    let client = late.process;
+    let version = newer.version()?;
     let reason = format!(
         "Client {client} found version {found}, although {version} existed before the request began."
     );
@@ -50,7 +52,8 @@ pub(super) fn stale_version(call: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof
 
 /// Proves that `call` and another call have different values for the same version of a register.
 pub(super) fn two_values(call: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> {
-    let (version, value) = (call.version()?, |call: &Call<'_>| call.written().chain(call.observed()).next());
+    let version = call.version()?;
+    let value = |call: &Call<'_>| call.written().chain(call.observed()).next();
     let other = calls.iter().find(|other| other.version() == Some(version) && value(other) != value(call))?;
     let witnesses = vec![call.operation.witness(), other.operation.witness()];
     Some(("not-linearizable", format!("Version {version} has two values."), witnesses))

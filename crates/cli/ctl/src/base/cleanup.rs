@@ -71,7 +71,8 @@ pub fn on_signals() -> io::Result<()> {
     if IS_INSTALLED.swap(true, Ordering::SeqCst) {
         return Ok(());
     }
-    let ((mut receiver, sender), last) = (UnixStream::pair()?, Arc::new(AtomicUsize::new(0)));
+    let (mut receiver, sender) = UnixStream::pair()?;
+    let last = Arc::new(AtomicUsize::new(0));
     for signal in [SIGINT, SIGTERM, SIGHUP].into_iter().filter(|signal| !is_ignored(*signal)) {
         flag::register_usize(signal, Arc::clone(&last), signal as usize)?;
         low_level::pipe::register(signal, sender.try_clone()?)?;

@@ -90,8 +90,8 @@ pub(crate) fn shortened(text: &str, width: usize) -> Cow<'_, str> {
         };
         letters.take_while(fits).map(char::len_utf8).sum()
     };
-    let (start, end) =
-        (fitting(&mut text.chars(), (width - 1) / 2), fitting(&mut text.chars().rev(), width / 2));
+    let start = fitting(&mut text.chars(), (width - 1) / 2);
+    let end = fitting(&mut text.chars().rev(), width / 2);
     format!("{}…{}", &text[..start], &text[text.len() - end..]).into()
 }
 

@@ -16,7 +16,8 @@ impl Signals {
     /// # Errors
     /// The operating system refuses to install a handler.
     pub(crate) fn catch() -> Result<Signals, Failure> {
-        let (interrupt, terminate) = (SignalKind::interrupt(), SignalKind::terminate());
+        let interrupt = SignalKind::interrupt();
+        let terminate = SignalKind::terminate();
         let signals = Signals { interrupt: signal(interrupt)?, terminate: signal(terminate)? };
         crate::base::default_signals::suspend();
         Ok(signals)

@@ -82,7 +82,8 @@ impl Table {
                 .max(SHORTEST)
                 .min(*last);
         }
-        let (mut line, spaces) = (String::new(), " ".repeat(widths.iter().max().unwrap_or(&0) + GAP));
+        let mut line = String::new();
+        let spaces = " ".repeat(widths.iter().max().unwrap_or(&0) + GAP);
         for row in std::iter::once(&heads).chain(&self.rows) {
             line.clear();
             // The spaces after a cell are added only if another cell follows.

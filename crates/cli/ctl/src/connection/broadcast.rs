@@ -29,7 +29,8 @@ impl<R> Responses<R> {
     ) -> Result<Self, Failure> {
         let links = processes.iter().filter_map(|one| one.link.as_ref().ok());
         let results = cluster.gather(links.map(|link| link.send(request.clone()))).await;
-        let (mut by_name, mut refusal) = (Vec::new(), None);
+        let mut by_name = Vec::new();
+        let mut refusal = None;
         for (process, result) in processes.iter_mut().filter(|one| one.link.is_ok()).zip(results) {
             match result.unwrap_or(Err(Error::Late)) {
                 Ok(response) => by_name.push((process.name.clone(), response)),

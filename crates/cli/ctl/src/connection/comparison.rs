@@ -129,7 +129,9 @@ async fn compare_one(
     max_wait: Duration,
 ) -> (Option<Difference>, Option<String>) {
     let mut members = Vec::from_iter(members);
-    let (mut rounds, mut gap, mut goal) = (Vec::new(), None, 0);
+    let mut rounds = Vec::new();
+    let mut gap = None;
+    let mut goal = 0;
     loop {
         let readings = members.iter().map(|(_, link)| async move {
             catch_up(link, goal, max_wait).await?;
@@ -230,8 +232,9 @@ async fn read_role(link: &Link, role: String) -> Result<Vec<String>, Error> {
     };
     let role = human::one_line(&role);
     let described = permissions.iter().map(|one| {
-        let (kind, key, end) =
-            (one.perm_type().as_str_name(), one.key.escape_ascii(), one.range_end.escape_ascii());
+        let kind = one.perm_type().as_str_name();
+        let key = one.key.escape_ascii();
+        let end = one.range_end.escape_ascii();
         format!("{kind} of [{key}, {end}) in the role {role}")
     });
     Ok(described.chain([format!("the role {role}")]).collect())
@@ -251,7 +254,8 @@ mod tests {
         // Each lease lives for these entries. The first one is never revoked.
         let mut lifetimes = Vec::from_iter((0..60).map(|granted| granted..granted + 1 + random.below(12)));
         lifetimes[0].end = usize::MAX;
-        let (mut rounds, mut goal) = (Vec::new(), 0);
+        let mut rounds = Vec::new();
+        let mut goal = 0;
         for _ in 0..ROUNDS {
             let applied = ["a", "b", "c"].map(|name| (name, goal + random.below(10)));
             goal = applied.iter().map(|(_, index)| *index).max().unwrap_or(0);

@@ -81,7 +81,8 @@ pub(crate) async fn read_keys(
     request: RangeRequest,
     mut visit: impl FnMut(KeyValue),
 ) -> Result<PlanSum, Error> {
-    let (mut request, mut sum) = (RangeRequest { limit: PAGE, ..request }, PlanSum::default());
+    let mut request = RangeRequest { limit: PAGE, ..request };
+    let mut sum = PlanSum::default();
     loop {
         let page = link.send(request.clone()).await?;
         request.key = page.kvs.last().map(|last| [&last.key[..], b"\0"].concat().into()).unwrap_or_default();

@@ -58,7 +58,9 @@ impl Link {
         let handshake = async {
             let connected = match (Client::connect(&settings).await, token) {
                 (Err(error), Some(token)) if error.is(api::Error::NotSupportedForLearner) => {
-                    let (user, password, token) = (String::new(), String::new(), token.to_owned());
+                    let user = String::new();
+                    let password = String::new();
+                    let token = token.to_owned();
                     Client::connect(&Settings { user, password, token, ..settings.clone() }).await
                 }
                 (connected, _) => connected,

@@ -17,8 +17,10 @@ fn describe(metrics: &str) -> Option<String> {
     if value("etcd_server_has_leader")? != 0.0 || value("cairn_server_is_replica") == Some(1.0) {
         return None;
     }
-    let (own, index) = (*ids("etcd_server_id{").first()?, value("etcd_server_proposals_committed_total")?);
-    let (known, active) = (ids("etcd_network_known_peers{"), ids("etcd_network_active_peers{"));
+    let own = *ids("etcd_server_id{").first()?;
+    let index = value("etcd_server_proposals_committed_total")?;
+    let known = ids("etcd_network_known_peers{");
+    let active = ids("etcd_network_active_peers{");
     let missing = known.iter().filter(|id| **id != own && !active.contains(id));
     let missing: Vec<String> = missing.map(|id| format!("{id:x}")).collect();
     let state = format!("member {own:x} (Raft index {index}) has no leader");

@@ -149,7 +149,8 @@ impl ClusterScanner {
         let first = Topology::of(&address, &own, &visits, &reports);
         let needs_members = visits_members || !own.is_replica();
         let missing = first.members.into_iter().filter(|row| needs_members && row.absence.is_some());
-        let (mut addresses, mut distant) = (BTreeSet::from_iter(opened.keys().cloned()), BTreeSet::new());
+        let mut addresses = BTreeSet::from_iter(opened.keys().cloned());
+        let mut distant = BTreeSet::new();
         for ServerRow { listed, .. } in missing {
             // A member that responds to the anchor is not frozen, so it gets the whole timeout.
             if !self.waits_full_timeout

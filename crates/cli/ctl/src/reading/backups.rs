@@ -34,8 +34,8 @@ impl Location {
         let setting = |flag, variable| {
             given(flag).map_or_else(|| std::env::var(variable).unwrap_or_default(), str::to_owned)
         };
-        let (url, key_file) =
-            (setting("backup-url", "ETCD_BACKUP_URL"), setting("key-file", "ETCD_BACKUP_KEY_FILE"));
+        let url = setting("backup-url", "ETCD_BACKUP_URL");
+        let key_file = setting("key-file", "ETCD_BACKUP_KEY_FILE");
         if url.is_empty() {
             return Err(Failure::args(
                 "--from-backup needs the backups' location in --backup-url or ETCD_BACKUP_URL",
@@ -62,7 +62,8 @@ impl Location {
 
     /// Opens the backups of all clusters at the URL, and prints any warnings about that location.
     pub(crate) fn open(&self) -> Result<Store, Error> {
-        let (root, keys) = (Objects::open(&self.url, &tls::Client::default())?, Keys::read(&self.key_file)?);
+        let root = Objects::open(&self.url, &tls::Client::default())?;
+        let keys = Keys::read(&self.key_file)?;
         root.warnings().iter().for_each(|warning| eprintln!("{warning}"));
         Ok(Store { root, keys, cluster: None, report: |text| eprintln!("{text}") })
     }

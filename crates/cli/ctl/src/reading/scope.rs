@@ -78,7 +78,8 @@ impl Scope {
         versions: &impl Versions,
     ) -> Result<Option<String>, Failure> {
         let name = call.flags.text("tenant");
-        let (tenant, mut note) = (named(tenants, name)?, None);
+        let tenant = named(tenants, name)?;
+        let mut note = None;
         if let Some(tenant) = tenant.filter(|_| call.args.is_empty()) {
             self.prefix = tenant.prefix.clone();
         }
@@ -197,7 +198,8 @@ impl Scope {
         for kind in
             kinds.iter().filter(|kind| is_unknown(Selection { kinds: vec![(*kind).clone()], ..all.clone() }))
         {
-            let (kind, root) = (human::one_line(kind), shell::word(root));
+            let kind = human::one_line(kind);
+            let root = shell::word(root);
             eprintln!("No stored object has the kind {kind}; `cairn du {root}` lists the kinds that exist.");
         }
     }

@@ -12,7 +12,8 @@ pub(crate) async fn pages(
     fetch_page: impl AsyncFn(Bytes) -> Result<UsageResponse, Error>,
     is_enough: impl Fn(&mut Vec<Usage>) -> bool,
 ) -> Result<UsageResponse, Failure> {
-    let (mut all, mut from) = (UsageResponse::default(), Bytes::new());
+    let mut all = UsageResponse::default();
+    let mut from = Bytes::new();
     loop {
         let page = fetch_page(from).await.map_err(failure)?;
         all.header = all.header.or(page.header);

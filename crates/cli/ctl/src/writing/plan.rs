@@ -233,7 +233,8 @@ mod tests {
     #[test]
     fn a_lock_key_is_written_only_if_it_is_named() {
         for (key, lease) in [("lock/7", 7), ("lock/8", 8)] {
-            let (old, new) = (Some(("old", lease)), Some(("new", lease)));
+            let old = Some(("old", lease));
+            let new = Some(("new", lease));
             for (now, was) in [(new, None), (None, old), (new, old)] {
                 for flag in ["", "without-lease", "include-leased", "without-lease include-leased"] {
                     assert_eq!(

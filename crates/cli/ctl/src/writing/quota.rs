@@ -51,7 +51,8 @@ pub(crate) async fn explain(cluster: &Cluster, steps: &[Step], error: Error) -> 
         let refusing =
             overview.tenants.iter().filter(|one| one.refusals > 0 && writes(one, steps).next().is_some());
         if let Some(tenant) = refusing.min_by_key(|tenant| tenant.quota - tenant.bytes) {
-            let (name, quota) = (&tenant.name, human::size(tenant.quota));
+            let name = &tenant.name;
+            let quota = human::size(tenant.quota);
             return Failure::new(
                 ERROR,
                 format!("tenant {name} would exceed its quota of {quota}; {}", advice(tenant)),

@@ -87,7 +87,9 @@ mod tests {
             let tenants = [Tenant { prefix: "/a/".into(), write_rate: rate as i64, ..Tenant::default() }];
             let mut rates = Rates::new(is_listed.then_some(&tenants[..]));
             assert_eq!(rates.limit(b"/b").is_none(), is_listed);
-            let (mut now, mut blocked_since, mut blocked_until) = (0.0, 0.0, -BURST.as_secs_f64());
+            let mut now = 0.0;
+            let mut blocked_since = 0.0;
+            let mut blocked_until = -BURST.as_secs_f64();
             for _ in 0..500 {
                 let bytes = rates.limit(b"/a/k").unwrap_or(usize::MAX);
                 if blocked_until + 0.05 < now {

@@ -13,7 +13,8 @@ impl Revisions {
         let mut all = Revisions::default();
         for part in text.split_terminator(',') {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
-            let (first, last) = (first.parse().ok()?, last.parse().ok()?);
+            let first = first.parse().ok()?;
+            let last = last.parse().ok()?;
             all.add(
                 (first <= last && bounds.contains(&first) && bounds.contains(&last))
                     .then_some(first..=last)?,

@@ -182,7 +182,8 @@ impl RequestSize {
             replaced += step.replaced as usize;
             replaced <= 2 * BATCH_BYTES
         });
-        let (max_steps, mut bytes) = (grown.count().max(self.first).min(self.accepted), 0);
+        let max_steps = grown.count().max(self.first).min(self.accepted);
+        let mut bytes = 0;
         let mut limit = BATCH_BYTES * self.growth.min(2);
         let fitting = steps.iter().take(max_steps).take_while(|step| {
             bytes += request_bytes(step);
@@ -285,7 +286,8 @@ async fn write_compared(
             }
             Err(error) => return Err(quota::explain(cluster, steps, error).await),
         };
-        let (mut revision, mut results) = (None, Vec::with_capacity(each.len()));
+        let mut revision = None;
+        let mut results = Vec::with_capacity(each.len());
         add_results(&response, &mut results);
         for (step, txn) in steps.iter_mut().filter(|step| step.action.writes()).zip(results) {
             match txn.responses.first().and_then(|first| first.response.as_ref()) {
@@ -409,7 +411,8 @@ mod tests {
 
     #[test]
     fn requests_grow_only_while_they_are_quick() {
-        let (mut size, steps) = (RequestSize::new(127, TIMEOUT), steps(2_000));
+        let mut size = RequestSize::new(127, TIMEOUT);
+        let steps = steps(2_000);
         for (length, seconds) in [(127, 1), (127, 0), (254, 0), (508, 0), (1_016, 0), (1_016, 1), (508, 0)] {
             assert_eq!(size.of(&steps), length);
             size.adapt(Duration::from_secs(seconds));

@@ -119,7 +119,8 @@ impl Cluster {
         done: Option<api::Error>,
     ) -> Result<(), String> {
         self.runtime.block_on(async {
-            let (client, until) = (self.connect(host).await?, Instant::now() + 4 * TIMEOUT);
+            let client = self.connect(host).await?;
+            let until = Instant::now() + 4 * TIMEOUT;
             loop {
                 match client.call(request.clone(), Some(until + TIMEOUT)).await {
                     Err(error) if done.is_some_and(|done| error.is(done)) => return Ok(()),

@@ -386,7 +386,8 @@ impl Goal {
     /// Describes the changes on a machine that need a restart. The descriptions contain no secret.
     pub(super) fn changes(&self, host: &str, machine: &Machine) -> Vec<String> {
         let config = &self.configs[host];
-        let (wanted, mut current) = (machine.environment(config), machine.current());
+        let wanted = machine.environment(config);
+        let mut current = machine.current();
         current.retain(|name, _| name.starts_with("ETCD_") || wanted.contains_key(name));
         let mut names =
             &differing(&config.variables, &machine.config.variables) | &differing(&wanted, &current);

@@ -90,11 +90,9 @@ fn reasons(goal: &Goal, facts: &Facts, host: &str, config: &Config, machine: &Ma
             && machine.data != Data::None
             && machine.preflight.unresolved.contains(host)
     });
-    let (others, advice) = (
-        listed(others.map(|(other, ..)| other)),
-        "Give `cairn init` IP addresses, or DNS names that all machines can resolve; an SSH alias is not \
-         enough",
-    );
+    let others = listed(others.map(|(other, ..)| other));
+    let advice = "Give `cairn init` IP addresses, or DNS names that all machines can resolve; an SSH alias is not \
+         enough";
     if !names.is_empty() {
         reasons.push(format!("cannot resolve {names}. {advice}"));
     } else if !others.is_empty() {

@@ -123,12 +123,12 @@ impl Model {
 
     /// Changes the folder or the machines. Returns whether a healthy cluster must finish the job.
     fn draw_job(&mut self, random: &mut Random) -> bool {
-        let (number, operator) = (random.next_u64(), &mut self.operator);
-        let (host, size) = (
-            random.pick(&Vec::from_iter(operator.goal.configs.keys().cloned())),
-            operator.goal.members().count(),
-        );
-        let (is_standby, mut is_sound) = (operator.goal.standbys.contains(&host), true);
+        let number = random.next_u64();
+        let operator = &mut self.operator;
+        let host = random.pick(&Vec::from_iter(operator.goal.configs.keys().cloned()));
+        let size = operator.goal.members().count();
+        let is_standby = operator.goal.standbys.contains(&host);
+        let mut is_sound = true;
         match random.below(18) {
             0 => operator.renew(number),
             1 => operator.goal.packages[0].binary = number.to_string(),
@@ -295,11 +295,13 @@ impl Model {
 
 #[test]
 fn no_fault_makes_a_run_unsafe_and_the_next_run_finishes() {
-    let (mut resumed, mut refused) = (0, 0);
+    let mut resumed = 0;
+    let mut refused = 0;
     let sample = seeds::each(0..300, |seed| {
         let random = &mut Random::new(seed);
         let mut model = Model::new(random.pick(&[1, 2, 3, 3, 3, 3, 4, 5]), random.pick(&[0, 0, 1, 2]));
-        let (mut stale, mut is_sound) = (model.operator.clone(), true);
+        let mut stale = model.operator.clone();
+        let mut is_sound = true;
         for _ in 0..random.below(8) {
             let steps = model.dry_run().unwrap().steps;
             model.apply().unwrap();
@@ -333,7 +335,8 @@ fn no_fault_makes_a_run_unsafe_and_the_next_run_finishes() {
                 Fault::LateFailure,
             ];
             for fault in [random.pick(&of_the_run), random.pick(&faults)] {
-                let (mut world, host) = (model.clone(), random.pick(&hosts));
+                let mut world = model.clone();
+                let host = random.pick(&hosts);
                 world.fault = Some((event, fault, host.clone()));
                 let _ = world.apply();
                 world.fault = None;

@@ -55,7 +55,8 @@ pub(super) fn machine(
     let found =
         read_facts(session, [vec!["service_facts", host, &seal.key], seal.uncounted.clone()].concat())?;
     let get = |name| text(&found, name).trim().to_owned();
-    let (unit, report) = (pairs(&get("unit"), '\n'), seal.open(&found));
+    let unit = pairs(&get("unit"), '\n');
+    let report = seal.open(&found);
     let process = value(&unit, "MainPID").parse().ok().filter(|id| *id != 0).map(|id| Process {
         id,
         variables: report.process,
@@ -65,7 +66,8 @@ pub(super) fn machine(
     });
     let status =
         if process.is_some() { value(&unit, "StatusText").to_owned() } else { last_error(&get("log")) };
-    let (is_debian, is_missing) = (get("installed") == DEBIAN_BINARY, get("binary").is_empty());
+    let is_debian = get("installed") == DEBIAN_BINARY;
+    let is_missing = get("binary").is_empty();
     let is_unfinished = is_debian && !get("package").ends_with(" installed") && !get("package").is_empty();
     let [resolved, own] = ["resolved", "addresses"]
         .map(|name| Vec::from_iter(get(name).split_whitespace().flat_map(str::parse::<IpAddr>)));
@@ -92,7 +94,8 @@ pub(super) fn machine(
             .is_ok_and(|clock: i64| clock < chrono::Utc::now().timestamp() - 3600),
         ..Machine::default()
     };
-    let (current, is_leaving) = (machine.current(), wanted.is_none());
+    let current = machine.current();
+    let is_leaving = wanted.is_none();
     let wanted = wanted.map_or(current.clone(), |config| machine.environment(config));
     (machine.data, machine.origin) = match data(session, &wanted) {
         // If the data of a removed machine cannot be read, it is assumed to be a member's, so that a failed disk does not keep the service from being disabled.
@@ -119,7 +122,8 @@ pub(super) fn machine(
 /// Whether the service would run the binary of an archive once that is installed, and the same for a Debian package. An archive's binary replaces a symbolic link at its path, and leaves the link's target alone.
 fn accepts(found: &Files) -> [bool; 2] {
     let get = |name| text(found, name).trim().to_owned();
-    let (is_debian, is_missing) = (get("installed") == DEBIAN_BINARY, get("binary").is_empty());
+    let is_debian = get("installed") == DEBIAN_BINARY;
+    let is_missing = get("binary").is_empty();
     [
         is_missing
             || get("installed") == get("local") + "/cairn"
@@ -226,7 +230,8 @@ fn pairs(text: &str, separator: char) -> Variables {
 
 /// Reads the architecture and the binary's digest from a package. Returns `None` unless `bytes` are Cairn's Debian package or archive.
 pub(super) fn package(path: &str, bytes: &[u8]) -> Option<Package> {
-    let (is_debian, mut packed) = (bytes.starts_with(b"!<arch>"), Vec::new());
+    let is_debian = bytes.starts_with(b"!<arch>");
+    let mut packed = Vec::new();
     let mut parts = ar::Archive::new(bytes);
     while let Some(Ok(mut part)) = parts.next_entry() {
         if part.header().identifier().starts_with(b"data.tar") {
@@ -286,8 +291,8 @@ mod tests {
         let points =
             ["/", "/srv", "/var", "/mnt", "/mnt/resource", "/media/ephemeral0", "/data", "/mnt/ssd0"];
         for (point, kind) in points.into_iter().zip(["ext4", "xfs", "tmpfs", "btrfs"].into_iter().cycle()) {
-            let (folder, mount) =
-                (format!("{}/cairn", point.trim_end_matches('/')), format!("{point} {kind} /"));
+            let folder = format!("{}/cairn", point.trim_end_matches('/'));
+            let mount = format!("{point} {kind} /");
             assert!(!is_mounted(&folder, &mount, "root"), "{mount}");
             assert!(is_mounted(&folder, &mount, "cairn"), "{mount}");
             assert_eq!(is_mounted(&folder, &format!("{point} nfs4 /"), "root"), point != "/", "{point}");

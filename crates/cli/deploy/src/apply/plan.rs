@@ -234,7 +234,8 @@ impl<'a> Planner<'a> {
                     |machine: &Machine| machine.process.as_ref().is_none_or(|one| one.is_starting);
                 facts.server(host).is_some() || facts.machine(host).is_some_and(is_waiting)
             });
-        let (mut stopped, mut origins) = (Vec::new(), Hosts::new());
+        let mut stopped = Vec::new();
+        let mut origins = Hosts::new();
         for (host, machine) in self.members().filter(|(_, machine)| machine.data == Data::Member) {
             origins.insert(machine.origin.clone());
             let is_stuck = is_down

@@ -39,7 +39,8 @@ pub(super) struct RealWorld<'a> {
 impl RealWorld<'_> {
     /// Makes the first observation. If a machine has no data yet, this also runs the preflight checks on all machines.
     pub(super) fn inspect(&mut self) -> Result<Facts, String> {
-        let (goal, mut facts) = (self.goal, self.observe()?);
+        let goal = self.goal;
+        let mut facts = self.observe()?;
         let is_unresponsive = |host: &&String| facts.machine(host).is_none() && facts.server(host).is_none();
         self.unresponsive = goal.history.absent.iter().filter(is_unresponsive).cloned().collect();
         if goal.is_files_only || goal.reached(&facts).all(|(.., machine)| machine.data != Data::None) {
@@ -79,8 +80,10 @@ impl RealWorld<'_> {
     /// Performs an action on a machine. All its commands are sent in one call, so an interrupted run cannot leave new settings without their restart.
     fn change(&mut self, action: Action, host: &str, facts: &Facts) -> Result<String, String> {
         use Action::{Certificates, ClientList, Create, Files, Lists, Prepare, Restart, Upgrade};
-        let (goal, machine) = (self.goal, facts.machine(host).ok_or("the machine is unreachable over SSH")?);
-        let (config, mut files) = (&goal.configs[host], self.files[host].clone());
+        let goal = self.goal;
+        let machine = facts.machine(host).ok_or("the machine is unreachable over SSH")?;
+        let config = &goal.configs[host];
+        let mut files = self.files[host].clone();
         match action {
             Certificates => {
                 files.retain(|name, _| config.new_certificates(&machine.config).contains(&name.as_str()))
@@ -99,12 +102,15 @@ impl RealWorld<'_> {
             .reached(facts)
             .max_by_key(|(.., other)| (other.is_in_use(), other.uid))
             .and_then(|(.., other)| other.uid);
-        let (uid, variables) = (uid.unwrap_or(379).to_string(), machine.environment(config));
-        let (writable, installs) = (writable(&variables), !action.is_reloaded() && action != Files);
+        let uid = uid.unwrap_or(379).to_string();
+        let variables = machine.environment(config);
+        let writable = writable(&variables);
+        let installs = !action.is_reloaded() && action != Files;
         let package = goal.new_package(machine).filter(|_| installs && action != Restart);
 
         // Directories are created and made writable before the settings that name them are installed, because the next run repeats those commands only if the settings still differ.
-        let (mut calls, restarts) = (vec![vec!["add_user", &uid]], action.restarts(goal, host, machine));
+        let mut calls = vec![vec!["add_user", &uid]];
+        let restarts = action.restarts(goal, host, machine);
         if installs {
             let is_stopped = machine.process.is_none();
             let places = directories(&variables).into_iter().filter(|dir| is_stopped && dir.starts_with('/'));
@@ -153,7 +159,8 @@ fn writable(variables: &Variables) -> String {
 
 impl World for RealWorld<'_> {
     fn observe(&mut self) -> Result<Facts, String> {
-        let (goal, seal) = (self.goal, &self.seal);
+        let goal = self.goal;
+        let seal = &self.seal;
         let mut machines: BTreeMap<_, _> = std::thread::scope(|scope| {
             let visits = Vec::from_iter(self.sessions.iter_mut().map(|(host, session)| {
                 scope.spawn(move || {

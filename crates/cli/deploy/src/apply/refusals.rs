@@ -123,7 +123,8 @@ fn settings(facts: &Facts, host: &str, config: &Config, machine: &Machine) -> Re
         "runs a server outside of cairn.service: port 2379 responds although the service is stopped. Stop \
          that server first"
     );
-    let (wanted, current) = (machine.environment(config), machine.current());
+    let wanted = machine.environment(config);
+    let current = machine.current();
     refuse_if!(
         machine.has_flags || [&wanted, &current].iter().any(|one| !value(one, "ETCD_CONFIG_FILE").is_empty()),
         "has settings in the ExecStart of cairn.service or in an ETCD_CONFIG_FILE, which `cairn apply` does \

@@ -52,8 +52,11 @@ pub(super) fn run(
     timeout: Duration,
 ) -> Result<Plan, String> {
     let goal = &mut goal.clone();
-    let (mut taken, mut since, mut has_uploaded) = (Vec::new(), world.now(), false);
-    let (mut is_recorded, mut is_creating) = (goal.exists, goal.history.is_creating);
+    let mut taken = Vec::new();
+    let mut since = world.now();
+    let mut has_uploaded = false;
+    let mut is_recorded = goal.exists;
+    let mut is_creating = goal.history.is_creating;
     loop {
         let facts = world.observe()?;
         let mut plan = match plan(goal, &facts).and_then(|plan| require_approved(plan, &taken, approved)) {
@@ -206,10 +209,13 @@ fn verify(world: &mut dyn World, step: &Step, before: &Facts, timeout: Duration)
         true => facts.is_ready(host),
         false => facts.server(host).is_some() || before.server(host).is_none(),
     };
-    let (began, mut first) = (world.now(), None);
-    let (mut ready_since, mut reported) = (None, began);
+    let began = world.now();
+    let mut first = None;
+    let mut ready_since = None;
+    let mut reported = began;
     loop {
-        let (facts, now) = (world.observe()?, world.now());
+        let facts = world.observe()?;
+        let now = world.now();
         let processes = Vec::from_iter(step.hosts.iter().map(|host| facts.process(host).map(|one| one.id)));
         for ((host, id), first) in
             step.hosts.iter().zip(&processes).zip(first.get_or_insert(processes.clone()))

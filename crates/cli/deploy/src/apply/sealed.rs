@@ -32,8 +32,8 @@ pub(super) struct Report {
 impl Seal {
     pub(super) fn new(goal: &Goal) -> Result<Seal, String> {
         let uncounted = uncounted(goal.history.is_complete).to_vec();
-        let (seal, mut known) =
-            (Seal { key: random(4)?, uncounted, known: BTreeMap::new() }, BTreeMap::new());
+        let seal = Seal { key: random(4)?, uncounted, known: BTreeMap::new() };
+        let mut known = BTreeMap::new();
         for config in goal.configs.values() {
             let pairs = config.variables.iter().map(|(name, value)| (name.as_str(), value.as_str()));
             let secrets = secrets(value(&config.variables, SECRET)).map(|secret| (SECRET, secret));
@@ -112,7 +112,8 @@ mod tests {
 
     /// Runs the real script on a `cairn.env`, and on a process with its variables. Also returns all that it has printed.
     fn report(shell: &str, text: &str, folder: Variables) -> (Report, String) {
-        let (work, mut goal) = (tempfile::tempdir().unwrap(), Goal::default());
+        let work = tempfile::tempdir().unwrap();
+        let mut goal = Goal::default();
         goal.history.written.insert("m".into(), [settings_digest(&folder, false)].into());
         goal.configs.insert("m".into(), Config { variables: folder, ..Config::default() });
         let seal = Seal::new(&goal).unwrap();
@@ -145,7 +146,8 @@ mod tests {
                 let value = String::from_iter((0..random.below(7)).map(|_| random.pick(&pieces)));
                 format!("{}{}={value}\n", random.pick(&starts), random.pick(&["", "", "2", "3"]))
             }));
-            let (shell, expected) = (random.pick(&["sh", "bash"]), variables(&text));
+            let shell = random.pick(&["sh", "bash"]);
+            let expected = variables(&text);
             let (report, printed) = report(shell, &text, expected.clone());
             assert_eq!((&report.file, &report.process), (&expected, &expected), "{shell}: {text:?}");
             assert_eq!(report.settings, settings_digest(&expected, false), "{shell}: {text:?}");

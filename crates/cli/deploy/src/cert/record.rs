@@ -124,7 +124,9 @@ impl Record {
             return None;
         }
         let (ca, issuer) = self.cas().find(|(_, ca)| certificate.is_below(ca))?;
-        let (ca, issuer, expires) = (ca.to_owned(), issuer.serial().to_string(), certificate.expiry());
+        let ca = ca.to_owned();
+        let issuer = issuer.serial().to_string();
+        let expires = certificate.expiry();
         self.stored.certificates.push(Entry { serial, owners, expires, ca, issuer: issuer.clone() });
         Some(issuer)
     }

@@ -57,7 +57,8 @@ fn revoke(call: &Call) -> Result<String, Failure> {
         return Err(Failure::args("cert revoke requires exactly one argument: the user or machine"));
     };
     let certs = find_certs(call)?;
-    let (signer, machines) = (super::signer(call, &certs)?, machines(&certs));
+    let signer = super::signer(call, &certs)?;
+    let machines = machines(&certs);
     let mut record = Record::open(&certs, &machines)?;
     let owner = find_owner(&record, name, call.flags.text("only"))?;
     if call.flags.is_set("dry-run") {
@@ -118,7 +119,8 @@ fn revoke(call: &Call) -> Result<String, Failure> {
 
 /// The instructions for installing the revocation lists on the machines of the cluster folder `dir`.
 fn steps(dir: &Path, machines: &[PathBuf]) -> Result<String, String> {
-    let (apply, dir) = (apply_command(dir), quoted(&dir.to_string_lossy()));
+    let apply = apply_command(dir);
+    let dir = quoted(&dir.to_string_lossy());
     let mut text = String::new();
     for machine in machines {
         let variables = env_file::variables(&read(&machine.join(SETTINGS))?);
@@ -161,7 +163,8 @@ fn find_certs(call: &Call) -> Result<PathBuf, Failure> {
 }
 
 fn find_owner(record: &Record, name: &str, only: &str) -> Result<Owner, Failure> {
-    let (user, machine) = (Owner::User(name.to_owned()), Owner::machine(name));
+    let user = Owner::User(name.to_owned());
+    let machine = Owner::machine(name);
     let mut owners = match only {
         "" => vec![user, machine],
         "user" => vec![user],

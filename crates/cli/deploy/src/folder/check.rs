@@ -43,7 +43,8 @@ pub(super) fn machine(
     [before, after]: &[String; 2],
     warnings: &mut BTreeSet<String>,
 ) -> Result<Files, String> {
-    let (shared_file, own_file) = (folder.dir.join(SHARED), folder.dir.join(host).join(SETTINGS));
+    let shared_file = folder.dir.join(SHARED);
+    let own_file = folder.dir.join(host).join(SETTINGS);
     let earlier = read(&own_file)?;
     let (generated, own) = earlier.split_once(OWN_LINES).unwrap_or(("", &earlier));
     if own.contains(HEADER) {
@@ -55,8 +56,8 @@ pub(super) fn machine(
     }
     // Empty lines replace the generated part, so that errors have the line numbers of the real file.
     let own = "\n".repeat(generated.matches('\n').count()) + own;
-    let (mut shared, mine) =
-        (corrected(&shared_file, &format!("{}\n", folder.shared.0.trim_end()))?, corrected(&own_file, &own)?);
+    let mut shared = corrected(&shared_file, &format!("{}\n", folder.shared.0.trim_end()))?;
+    let mine = corrected(&own_file, &own)?;
     // Only a standby has generated lines `after` the shared ones. They have its own list of machines, so the shared `ETCD_JOIN` is removed.
     for one in assignments(&shared).into_iter().rev().filter(|one| one.name == JOIN && !after.is_empty()) {
         shared.replace_range(one.span, "");
@@ -108,7 +109,8 @@ pub(super) fn machine(
                 files::bytes(place).is_ok_and(|other| other.trim_ascii_end() != bytes.trim_ascii_end())
             };
             if let Some(other) = places.iter().find(differs) {
-                let (one, other) = (source.display(), other.display());
+                let one = source.display();
+                let other = other.display();
                 return Err(format!(
                     "the backup keys {one} and {other} differ, but all machines need the same key. Give a \
                      new key a new file name, since existing backups need the old key"

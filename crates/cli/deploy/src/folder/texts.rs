@@ -123,7 +123,8 @@ pub(super) fn generated(host: &str, members: &[String], standbys: &[String]) -> 
         Ok(IpAddr::V6(_)) => "[::]",
         _ => "0.0.0.0",
     };
-    let (client, peer) = (with_port(host, 2379), with_port(host, 2380));
+    let client = with_port(host, 2379);
+    let peer = with_port(host, 2380);
     let size = if members == [host] { "ETCD_CLUSTER_SIZE=1\n" } else { "" };
     let before = format!(
         "{HEADER}
@@ -153,7 +154,8 @@ pub(crate) fn apply_command(dir: &Path) -> String {
 
 /// The text of `client.env`.
 pub(crate) fn client(hosts: &[String], certs: &Path) -> String {
-    let (endpoints, certs) = (portable(&endpoints(hosts)), portable(&certs.to_string_lossy()));
+    let endpoints = portable(&endpoints(hosts));
+    let certs = portable(&certs.to_string_lossy());
     format!(
         "# `cairn init` rewrites this file. Run it again after moving the folder.
 export ETCDCTL_ENDPOINTS={endpoints}

@@ -17,7 +17,9 @@ impl Steps<'_> {
     }
 
     pub(super) fn summary(&self, is_new: bool, expiry: &str) -> String {
-        let (dir, [members, standbys], url) = (self.dir(), self.lists, self.folder.shared.get(BACKUP_URL));
+        let dir = self.dir();
+        let [members, standbys] = self.lists;
+        let url = self.folder.shared.get(BACKUP_URL);
         let mut text = format!("Wrote {dir} for {}.\n", members.join(", "));
         if !standbys.is_empty() {
             text += &format!("Its standbys are {}.\n", standbys.join(", "));
@@ -50,7 +52,8 @@ impl Steps<'_> {
     }
 
     pub(super) fn create(&self) -> String {
-        let (dir, apply) = (self.dir(), apply_command(&self.folder.dir));
+        let dir = self.dir();
+        let apply = apply_command(&self.folder.dir);
         let backup =
             if self.folder.shared.get(BACKUP_URL).is_empty() { "" } else { "    cairn backup now\n" };
         let mut text = format!(
@@ -80,7 +83,8 @@ Give kube-apiserver these flags, and copy their files from {dir}/certs to a fold
 
     /// The next steps after a change of an existing folder. `known` has the members and the standbys from before the change.
     pub(super) fn change(&self, known: &[Vec<String>; 2], has_renewed: bool) -> String {
-        let (dir, apply) = (self.dir(), apply_command(&self.folder.dir));
+        let dir = self.dir();
+        let apply = apply_command(&self.folder.dir);
         let adds = self.lists.concat().iter().any(|host| !known.concat().contains(host));
         let package = if adds { " --package cairn_*.deb" } else { "" };
         let mut text = format!("Review and make the changes on the machines:\n    {apply}{package}\n");

@@ -367,8 +367,8 @@ impl Feed {
             // The response to a progress request has no watch ID, unlike a periodic notification.
             let is_notice = response.watch_id >= 0;
             state.notices += u64::from(is_notice);
-            let (position, is_for_all) =
-                (state.position, is_notice || self.has_other_feeds.load(Ordering::Relaxed));
+            let position = state.position;
+            let is_for_all = is_notice || self.has_other_feeds.load(Ordering::Relaxed);
             state.notify(|reader| is_for_all || reader.awaits <= position);
         }
     }
@@ -496,7 +496,8 @@ mod tests {
 
     #[test]
     fn readers_may_start_at_any_kept_revision() {
-        let (feed, metrics) = (feed(10, 10), Metrics::new());
+        let feed = feed(10, 10);
+        let metrics = Metrics::new();
         let mailbox = Arc::new(Mailbox::default());
         let (first, _) = feed.join(&mailbox, 1);
         assert_eq!(last(feed.take(first, 11, i64::MAX, i64::MAX)), Err("nothing"));
@@ -521,7 +522,8 @@ mod tests {
 
     #[test]
     fn a_feed_that_lags_accepts_no_reader_of_newer_revisions() {
-        let (feed, metrics) = (feed(10, 100), Metrics::new());
+        let feed = feed(10, 100);
+        let metrics = Metrics::new();
         assert_eq!((feed.serves(11), feed.serves(101)), (Some(10), None));
         feed.add_response(&response(&[11], 1), &metrics);
         assert_eq!((feed.serves(12), feed.serves(13)), (Some(10), None));
@@ -531,7 +533,8 @@ mod tests {
 
     #[test]
     fn slow_readers_are_dropped_and_others_go_on() {
-        let (feed, metrics) = (feed(0, 0), Metrics::new());
+        let feed = feed(0, 0);
+        let metrics = Metrics::new();
         let mailbox = Arc::new(Mailbox::default());
         let (slow, _) = feed.join(&mailbox, 1);
         let (fast, _) = feed.join(&mailbox, 2);
@@ -558,7 +561,8 @@ mod tests {
 
     #[test]
     fn over_the_limit_nothing_is_kept_for_slow_readers() {
-        let (feed, metrics) = (feed(0, 0), Metrics::new());
+        let feed = feed(0, 0);
+        let metrics = Metrics::new();
         feed.kept.fetch_add(MAX_TOTAL_BYTES, Ordering::Relaxed);
         let (reader, _) = feed.join(&Arc::new(Mailbox::default()), 1);
         feed.add_response(&response(&[1], 100), &metrics);
@@ -576,7 +580,8 @@ mod tests {
 
     #[test]
     fn readers_that_wait_for_a_revision_are_woken_at_it() {
-        let (feed, metrics) = (feed(10, 10), Metrics::new());
+        let feed = feed(10, 10);
+        let metrics = Metrics::new();
         let mailbox = Arc::new(Mailbox::default());
         let (reader, _) = feed.join(&mailbox, 1);
         assert_eq!(mailbox.take_all(), [1]);

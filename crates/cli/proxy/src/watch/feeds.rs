@@ -97,7 +97,8 @@ impl Feeds {
     /// Begins to check with the cluster that watchers of a kind may read their keys, which also updates the newest known revision. Concurrent checks of a kind share one request. The check fails if the permission is missing or the cluster does not respond.
     pub(super) fn check(self: &Arc<Feeds>, kind: &Arc<Kind>) -> Check {
         let begin = || {
-            let (feeds, kind) = (Arc::clone(self), Arc::clone(kind));
+            let feeds = Arc::clone(self);
+            let kind = Arc::clone(kind);
             let checking = async move {
                 let result = feeds.check_now(&kind).await;
                 feeds.checks.lock().remove(&kind);

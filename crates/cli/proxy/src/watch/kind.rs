@@ -59,8 +59,8 @@ impl Kind {
         let smallest = Bytes::from_static(b"\0");
         let key = if create.key.is_empty() { &smallest } else { &create.key };
         // Copied, since slices would keep the whole buffer of the connection.
-        let (mut key, mut range_end) =
-            (Bytes::copy_from_slice(key), Bytes::copy_from_slice(&create.range_end));
+        let mut key = Bytes::copy_from_slice(key);
+        let mut range_end = Bytes::copy_from_slice(&create.range_end);
         namespace.add_range_prefix(&mut key, &mut range_end);
         let mut filters = create.filters.clone();
         filters.sort_unstable();

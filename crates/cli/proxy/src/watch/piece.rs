@@ -90,7 +90,8 @@ pub(super) fn frame(response: &WatchResponse, events: &[u8]) -> Bytes {
 impl Part {
     /// The first of consecutive parts, joined with as many further ones as fit into a batch.
     pub(super) fn joined(mut parts: impl Iterator<Item = Part>) -> Option<Part> {
-        let (mut all, mut encoded) = (parts.next()?, Vec::new());
+        let mut all = parts.next()?;
+        let mut encoded = Vec::new();
         for part in parts {
             let length = all.ends.last().copied().unwrap_or(0);
             if length + part.encoded.len() > BATCH_BYTES {

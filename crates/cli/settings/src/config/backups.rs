@@ -14,7 +14,8 @@ use crate::note::{Level, Note};
 /// # Errors
 /// A value is invalid, or a backup flag is given without `--backup-url`.
 pub(super) fn new(given: &Given, notes: &mut Vec<Note>) -> Result<Option<Backups>, Invalid> {
-    let (url, key) = (given.text("backup-url"), given.text("backup-key-file"));
+    let url = given.text("backup-url");
+    let key = given.text("backup-key-file");
     if url.is_empty() {
         let others = [
             "backup-schedule",

@@ -58,8 +58,8 @@ impl Directories {
     /// # Errors
     /// Two places have a member, the member is in a place that an early release has chosen by mistake, or a path begins with `~` and `HOME` is not set.
     pub fn of_command(data: &str, wal: &str, name: &str) -> Result<Self, DirectoriesError> {
-        let (home, image) =
-            (std::env::var("HOME").ok(), places::has_default_home().then_some(data.is_empty()));
+        let home = std::env::var("HOME").ok();
+        let image = places::has_default_home().then_some(data.is_empty());
         let found = resolve(&[Self::written(data, wal, name)], None, home.as_deref(), image, &System::FILES)
             .map_err(DirectoriesError::Unresolved)?;
         misread::check(Some(&found.chosen), found.misread, &System::FILES)
@@ -89,7 +89,8 @@ impl Directories {
         let default = Self::written("", "", name);
         let near = [default.map(|path| self.data.join(path)), default];
         let found = near.iter().find(|dirs| system.contents(dirs).presence() == Presence::Member)?;
-        let (own, found) = (shown(&self.data), shown(&found.data));
+        let own = shown(&self.data);
+        let found = shown(&found.data);
         (system.contents(self).presence() == Presence::None).then(|| {
             format!(
                 "{own} has no member data, but {found} has; to use that data, set --data-dir to that \
@@ -127,7 +128,8 @@ pub(super) fn resolve(
         Some((mounts, with_bitnami)) => places::choose(&dirs, *with_bitnami, mounts, system),
         None => Ok(dirs),
     };
-    let (mut meanings, mut misread) = (Vec::new(), Vec::new());
+    let mut meanings = Vec::new();
+    let mut misread = Vec::new();
     for (at, literal) in written.iter().chain(&uncleaned).enumerate() {
         let expanded = literal.map(|path| paths::expand(path, home).unwrap_or_else(|_| path.to_owned()));
         let spellings = [expanded.map(without_parents), literal.map(without_parents)];
@@ -162,7 +164,8 @@ pub(super) fn find_member(places: &[Directories], system: &System) -> Result<Opt
     let Some((at, first)) = found.first() else { return Ok(None) };
     let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
     let both = |what: &str, one: &Path, other: &Path| {
-        let (one, other) = (shown(one), shown(other));
+        let one = shown(one);
+        let other = shown(other);
         format!(
             "the configured path can refer to {one} or {other}, and both have {what}; move away the \
              directory that you do not want to use"

@@ -104,7 +104,8 @@ pub fn load(line: &Line, env: &[(String, String)], system: &System) -> Loaded {
 }
 
 fn read(line: &Line, env: &[(String, String)], system: &System) -> Loaded {
-    let (args, mut notes) = (&cleaned::arguments(&line.words, system, &mut Vec::new()), Vec::new());
+    let args = &cleaned::arguments(&line.words, system, &mut Vec::new());
+    let mut notes = Vec::new();
     let configured = Reading::checked(line, env, system, &mut notes).and_then(|mut reading| {
         configure(&mut reading, env, system, &mut notes).map_err(|Invalid { flags, mut message }| {
             if let Some(line) = flags.iter().find_map(|flag| reading.given.line(flag)) {

@@ -54,7 +54,8 @@ pub(super) fn check(
 
 impl Misreading {
     fn advice(&self, place: &Directories) -> String {
-        let (data, flags) = (shown(&place.data), flags(place));
+        let data = shown(&place.data);
+        let flags = flags(place);
         match self {
             Misreading::Path => format!(
                 "Cairn 0.5.0 and earlier took the configured path for {data}. To open the member there, \

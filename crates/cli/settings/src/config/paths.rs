@@ -97,7 +97,9 @@ mod tests {
             ("access-log", "true", "true", None, Some("true")),
         ] {
             let system = System { exists: &|path| path == Path::new(existing), ..System::EMPTY };
-            let (flag, mut given, mut notes) = (Given::flag(name), Given::default(), Vec::new());
+            let flag = Given::flag(name);
+            let mut given = Given::default();
+            let mut notes = Vec::new();
             let value = |text| flag.kind.parse(text).expect("a valid value");
             given.set(flag, value(path));
             let found = resolve(&mut given, home, &system, &mut notes).ok().map(|()| given.value(flag));

@@ -79,7 +79,8 @@ pub fn warnings(config: &Config) -> Vec<Note> {
     let mut notes = Vec::new();
     let warn = |message: &str| Note::new(Level::Warn, message).text("advice", ADVICE);
     let is_remote = |url: &Url| url.socket_addr().is_some_and(|address| !address.ip().is_loopback());
-    let (peers, clients) = (&config.security.peer, &config.security.client);
+    let peers = &config.security.peer;
+    let clients = &config.security.client;
     if config.member.duties.secret.is_set() {
         return notes;
     }

@@ -84,7 +84,8 @@ impl MemoryDisk {
         }
         let kept = rng.below(4);
         for sector in &state.dirty {
-            let (from, to) = (sector * SECTOR, ((sector + 1) * SECTOR).min(state.written.len()));
+            let from = sector * SECTOR;
+            let to = ((sector + 1) * SECTOR).min(state.written.len());
             let keep = match kept {
                 0 => false,
                 1 => true,
@@ -140,7 +141,8 @@ impl StorageBackend for MemoryDisk {
         let DiskState { synced, written, dirty, .. } = &mut *state;
         synced.resize(written.len(), 0);
         for sector in std::mem::take(dirty) {
-            let (from, to) = (sector * SECTOR, ((sector + 1) * SECTOR).min(written.len()));
+            let from = sector * SECTOR;
+            let to = ((sector + 1) * SECTOR).min(written.len());
             if from < to {
                 synced[from..to].copy_from_slice(&written[from..to]);
             }

@@ -80,7 +80,8 @@ fn a_flipped_bit_is_harmless_or_refused() {
                             // No checksum covers a record's kind or the chain's first value. One of the next
                             // records
                             // contradicts them, so the reported offset may be a little later.
-                            let (at, len) = (offset as usize, image[&file].len());
+                            let at = offset as usize;
+                            let len = image[&file].len();
                             let blame = &file > path || &file == path && at <= byte + 96;
                             assert!(at <= len && blame, "{context}: blamed {offset} of {}", file.display());
                             assert_eq!(disk.image(), harmed, "{context}: a refusal changes nothing");
@@ -161,7 +162,8 @@ fn a_scrub_finds_a_flipped_bit_in_any_segment_of_an_open_log() {
     let disk = MemoryDisk::from_image(&image);
     let (wal, _) = open(&disk, SEGMENT, 9).unwrap();
     let scrub = |bytes| {
-        let (mut scrub, mut steps) = (wal.reader().scrub(), 1);
+        let mut scrub = wal.reader().scrub();
+        let mut steps = 1;
         while scrub.step(bytes)? {
             steps += 1;
         }

@@ -53,7 +53,8 @@ impl Script {
             }
             "bootstrap" => {
                 let (hard_state, entries) = parse(&args);
-                let (disk, dir) = (self.disk.clone(), Path::new(DIR));
+                let disk = self.disk.clone();
+                let dir = Path::new(DIR);
                 let options = Options { segment_bytes: self.segment_bytes };
                 Wal::bootstrap(disk, dir, b"metadata", options, hard_state.as_ref(), &entries)
                     .map(|wal| self.wal = Some(wal))

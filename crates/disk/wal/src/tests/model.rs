@@ -41,7 +41,9 @@ impl Model {
 /// beside the writer sees the same log.
 #[test]
 fn random_histories_equal_the_model() {
-    let (mut installs, mut interrupted, mut reads) = (0, 0, 0);
+    let mut installs = 0;
+    let mut interrupted = 0;
+    let mut reads = 0;
     let sample = testkit::seeds::each(0..600, |seed| {
         run_history(seed, &mut installs, &mut interrupted, &mut reads);
     });
@@ -58,7 +60,8 @@ fn run_history(seed: u64, installs: &mut u64, interrupted: &mut u64, reads: &mut
     let mut model = Model { state: state(1, 1, 0), ..Model::default() };
     let mut durable = model.clone();
     for step in 0..80 {
-        let (last, commit) = (model.last(), model.state.commit.0);
+        let last = model.last();
+        let commit = model.state.commit.0;
         match random.below(13) {
             0..5 => {
                 // A new leader may rewrite what is not committed, in a new term.
@@ -111,7 +114,8 @@ fn run_history(seed: u64, installs: &mut u64, interrupted: &mut u64, reads: &mut
                 model.base = index;
                 model.state.commit = Index(index + random.below(count + 1));
                 let snapshot = Snapshot { meta: marker(term, index), data: Arc::default() };
-                let (id, hard_state) = (PersistId(1), Some(model.state));
+                let id = PersistId(1);
+                let hard_state = Some(model.state);
                 let persist =
                     Persist { id, hard_state, entries: new, snapshot: Some(snapshot), must_sync: true };
                 wal.append_persist(&persist).unwrap();

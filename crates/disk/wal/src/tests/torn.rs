@@ -51,7 +51,8 @@ fn a_mark_is_written_ahead_only_behind_a_batch_that_needs_it_in_the_same_segment
         wal.append(None, &[entry(1, 1, value)]).unwrap();
         wal.sync().unwrap();
         wal.prepare().unwrap();
-        let (view, mut frame) = (wal.reader().view(), [0; 8]);
+        let view = wal.reader().view();
+        let mut frame = [0; 8];
         view.tail.read_at(&mut frame, view.end).unwrap();
         assert_eq!(frame != [0; 8], is_marked, "{} bytes of {}", value.len(), value[0]);
     }
@@ -138,7 +139,8 @@ fn every_subset(payload: usize, lead: usize, segment: u64) {
 /// log.
 #[test]
 fn any_subset_of_an_install_leaves_the_old_log_or_the_new_one() {
-    let (mut old, mut new) = (0, 0);
+    let mut old = 0;
+    let mut new = 0;
     for snapshot in [3, 5, 6, 9] {
         for lead in [0, 180, 200, 220, 240, 260, 280, 300, 400] {
             for payload in [1, 300, 600] {
@@ -178,7 +180,8 @@ fn every_subset_of_an_install(snapshot: u64, lead: usize, payload: usize) -> (u3
     let (path, new) = after.iter().next().unwrap();
     let dirty: Vec<usize> =
         (0..new.len() / 512).filter(|s| new[s * 512..][..512] != before[path][s * 512..][..512]).collect();
-    let (mut kept, mut installed) = (0, 0);
+    let mut kept = 0;
+    let mut installed = 0;
     for subset in 0..1u32 << dirty.len() {
         let mut image = before.clone();
         let data = image.get_mut(path).unwrap();

@@ -60,8 +60,8 @@ fn accept(host: &impl MembershipHost, new: &Appointment) {
 
 /// Sends the backoff state to `leader`, which has just been elected, for its current term. An etcd member does not know the request, and needs none, because it never transfers the leadership for latency.
 pub(crate) async fn appoint(host: &impl MembershipHost, leader: u64, patience: Patience, escapes: u32) {
-    let (cluster, appointment) =
-        (host.cluster(), Appointment { term: host.raft().term(), patience, escapes });
+    let cluster = host.cluster();
+    let appointment = Appointment { term: host.raft().term(), patience, escapes };
     if leader == host.id() {
         return accept(host, &appointment);
     }

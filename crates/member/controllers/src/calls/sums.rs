@@ -76,7 +76,8 @@ pub(super) fn respond(host: &impl CorruptionHost, request: &Request<Bytes>) -> R
 
 /// Requests the report of the member `id`. `None` if it does not respond, or if another member has the address by now.
 pub(crate) async fn request(host: &impl CorruptionHost, url: &str, id: u64) -> Option<SumsReport> {
-    let (own, ids) = (SumsReport::of(host), (host.engine().cluster_id(), id));
+    let own = SumsReport::of(host);
+    let ids = (host.engine().cluster_id(), id);
     let mut request = client::get(SUMS);
     request.headers_mut().extend(host.first_state().map(|state| (FIRST_STATE, state)));
     request.headers_mut().insert(EXPECTED, tag(&encode(&own, ids)));
@@ -108,7 +109,8 @@ mod tests {
         let report = |marks, states| Some(SumsReport { marks, states, is_damaged: false });
         let marks = || vec![Mark { index: 4, sum: 7 }];
         let of = |format: u32, state_format: u32| {
-            let (marks, states) = (vec![(4, 7)], vec![(4, 7)]);
+            let marks = vec![(4, 7)];
+            let states = vec![(4, 7)];
             apply::to_json(&SumsJson {
                 cluster: 1,
                 member: 2,

@@ -126,7 +126,8 @@ pub(crate) async fn run(host: &impl CompactionHost) {
     loop {
         schedule.sample(host.store().current_revision());
         host.sleep(schedule.pause()).await;
-        let (leads, current) = (host.raft().is_leader(), host.store().current_revision());
+        let leads = host.raft().is_leader();
+        let current = host.store().current_revision();
         let began = host.now();
         let recall = |ago| host.revision_ago(ago);
         let Some(revision) = schedule.due(began, leads, current, recall) else { continue };

@@ -48,7 +48,8 @@ impl Compactor {
         let (revision, step) = {
             let _exclusive = host.compaction().exclude();
             // Read before the step, which does not cover a compaction that is requested during it.
-            let (began, revision) = (host.now(), host.store().compact_revision());
+            let began = host.now();
+            let revision = host.store().compact_revision();
             let step = host.store().compact_step(host.settings().compaction_batch)?;
             if step.rows > 0 || host.compaction().is_due(revision) && self.has_finished_one {
                 host.measure(Measurement::CompactionStep(host.now() - began, step.rows));
@@ -102,7 +103,8 @@ impl Compactor {
 /// Counts and logs a complete compaction.
 fn report(host: &impl CompactionHost, revision: i64, took: Duration, removed: usize) {
     host.measure(Measurement::CompactionFinished(took));
-    let (size, in_use) = (host.engine().backend().size(), host.engine().backend().file().bytes_in_use());
+    let size = host.engine().backend().size();
+    let in_use = host.engine().backend().file().bytes_in_use();
     tracing::info!(
         "compact-revision" = revision,
         ?took,

@@ -36,7 +36,8 @@ pub(crate) async fn monitor_time(host: &(impl CompactionHost + MembershipHost)) 
 
 /// Proposes the longest `--keep-history` of all members, if this member's flag differs from the cluster's retention.
 pub(crate) async fn follow_flags(host: &(impl CompactionHost + MembershipHost)) {
-    let (own, kept) = (keep_history::own(host), host.cluster().tenancy.keep_history().as_secs());
+    let own = keep_history::own(host);
+    let kept = host.cluster().tenancy.keep_history().as_secs();
     let is_due = own > kept || own < kept && host.raft().is_leader();
     let decision = if is_due { decide(own, kept, keep_history::request_all(host).await) } else { Ok(kept) };
     let before = std::mem::replace(&mut *host.compaction().obstacle.lock(), decision.clone().err());
@@ -64,7 +65,8 @@ fn decide(own: u64, kept: u64, others: Vec<Result<u64, CapabilityError>>) -> Res
 }
 
 async fn compact_expired(host: &impl CompactionHost) {
-    let (cluster, compacted) = (host.cluster(), host.store().compact_revision());
+    let cluster = host.cluster();
+    let compacted = host.store().compact_revision();
     let has_retention = host.settings().auto_compaction != AutoCompaction::Off;
     if host.raft().is_leader()
         && let Some(revision) = due(&cluster.tenancy, compacted, has_retention, |ago| host.revision_ago(ago))
@@ -94,7 +96,8 @@ pub async fn monitor_space(host: &impl CompactionHost) {
     }
     loop {
         sleep_until_aligned_tick(host, SPACE_INTERVAL).await;
-        let (cluster, compacted) = (host.cluster(), host.store().compact_revision());
+        let cluster = host.cluster();
+        let compacted = host.store().compact_revision();
         if cluster.tenancy.highest_floor() <= compacted
             || cluster.lineage.fence.is_some()
             || shortage(host).await.is_none()
@@ -123,7 +126,8 @@ pub async fn monitor_space(host: &impl CompactionHost) {
 
 /// Describes the shortage of space, if there is one. The text continues a sentence that begins with the member's name.
 async fn shortage(host: &impl CompactionHost) -> Option<String> {
-    let (quota, used) = (host.engine().shared().quota.limit(), host.engine().backend().size_in_use());
+    let quota = host.engine().shared().quota.limit();
+    let used = host.engine().backend().size_in_use();
     match quota.filter(|quota| percent(used, *quota) >= QUOTA_PERCENT) {
         Some(_) => Some(format!("has used {QUOTA_PERCENT}% of its --quota-backend-bytes")),
         None => host.shortage().await.map(str::to_owned),
@@ -136,8 +140,8 @@ mod tests {
 
     #[test]
     fn the_longest_keep_history_of_all_members_applies() {
-        let (old, silent) =
-            (|| Err(CapabilityError::RunsEtcd("m2".into())), || Err(CapabilityError::Silent("m2".into())));
+        let old = || Err(CapabilityError::RunsEtcd("m2".into()));
+        let silent = || Err(CapabilityError::Silent("m2".into()));
         assert_eq!(decide(60, 0, vec![Ok(0), Ok(90)]), Ok(90));
         assert_eq!(decide(0, 60, vec![Ok(0), Ok(60)]), Ok(60), "one member still asks for it");
         assert_eq!(decide(0, 60, vec![Ok(0), Ok(0)]), Ok(0));

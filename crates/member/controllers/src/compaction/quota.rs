@@ -142,7 +142,8 @@ mod tests {
 
     #[test]
     fn the_alarm_is_cleared_after_a_minute_with_space() {
-        let (mut usage, start) = (QuotaState::default(), Duration::ZERO);
+        let mut usage = QuotaState::default();
+        let start = Duration::ZERO;
         let mut check =
             |second, percent, raised| usage.check(start + Duration::from_secs(second), percent, raised);
         assert_eq!(check(0, 100, true), QuotaAction::Warn);

@@ -89,14 +89,16 @@ mod tests {
 
     #[test]
     fn a_removed_members_alarm_is_cleared_but_not_an_operators() {
-        let (causes, three) = (&mut Causes::default(), cluster(3, &[9]));
+        let causes = &mut Causes::default();
+        let three = cluster(3, &[9]);
         assert_eq!(round(causes, &[0, 2, 9, 77], &Findings::default(), &three), [9]);
         assert_eq!(round(causes, &[0, 2, 77], &with_hashes(&[7, 7, 7]), &three), NONE);
     }
 
     #[test]
     fn an_alarm_is_cleared_when_the_member_matches_a_majority() {
-        let (causes, three) = (&mut Causes::default(), cluster(3, &[]));
+        let causes = &mut Causes::default();
+        let three = cluster(3, &[]);
         assert_eq!(round(causes, &[2], &with_hashes(&[7, 8, 7]), &three), NONE);
         assert_eq!(round(causes, &[2], &with_hashes(&[7, 0, 7]), &three), NONE, "it is down");
         assert_eq!(
@@ -125,7 +127,8 @@ mod tests {
 
     #[test]
     fn member_0_alarm_is_cleared_by_agreement_or_a_named_member() {
-        let (causes, three) = (&mut Causes::default(), cluster(3, &[]));
+        let causes = &mut Causes::default();
+        let three = cluster(3, &[]);
         assert_eq!(round(causes, &[0], &with_hashes(&[7, 8, 0]), &three), NONE);
         assert_eq!(round(causes, &[0], &with_hashes(&[7, 0, 7]), &three), NONE, "the damaged member is down");
         assert_eq!(round(causes, &[0], &with_hashes(&[7, 8, 7]), &three), NONE, "no alarm names it yet");

@@ -187,11 +187,13 @@ async fn review(host: &impl RepairHost) -> bool {
     // The only voter is its own majority. Its learners compare themselves with it.
     let findings = if host.cluster().voters() == [id] { Findings::default() } else { compare(host).await };
     let lists_agree = !findings.has_difference() || member_lists::compare(host).await == Ok(None);
-    let (before, voters) = (consistency_status(host), host.cluster().voters());
+    let before = consistency_status(host);
+    let voters = host.cluster().voters();
     let after = before.after(&findings, id, &voters, lists_agree);
     adopt(host, after.clone());
     if after.is_diverged != before.is_diverged {
-        let (dir, is_diverged) = (host.data_dir(), after.is_diverged);
+        let dir = host.data_dir();
+        let is_diverged = after.is_diverged;
         let written = host
             .with_files(move |_, _| dir.update(|state| state.distrust.differs_from_majority = is_diverged));
         // `with_files` fails only if the process is exiting.
@@ -265,7 +267,8 @@ async fn compare_keys(host: &impl RepairHost) -> Result<Findings, ComparisonErro
     }
     // After this the member has applied all that the others had when they responded.
     host.linearize().await?;
-    let (revision, compact_revision) = (host.store().current_revision(), host.store().compact_revision());
+    let revision = host.store().current_revision();
+    let compact_revision = host.store().compact_revision();
     if asked == 0 && revision != own.revision {
         return Ok(Findings::default());
     }
@@ -290,7 +293,9 @@ mod tests {
 
     #[test]
     fn only_a_majority_sets_or_clears_the_diverged_status() {
-        let (good, in_doubt, outvoted) = ((false, false), (false, true), (true, false));
+        let good = (false, false);
+        let in_doubt = (false, true);
+        let outvoted = (true, false);
         let cases: [(&[[u32; 3]], _); 11] = [
             (&[[7, 0, 0]], good),
             (&[[7, 7, 8]], good),

@@ -355,7 +355,8 @@ pub(super) mod tests {
             let is_ambiguous = |at: usize| hashes[at] != WITH_KEYS || runs_etcd & (1 << at) != 0;
             let own = HashKv { is_ambiguous: is_ambiguous(0), ..kv(hashes[0], 2, 10) };
             let response = |at: usize| {
-                let (hash, is_ambiguous) = (hashes[at], is_ambiguous(at));
+                let hash = hashes[at];
+                let is_ambiguous = is_ambiguous(at);
                 let response = RemoteHash { hash, compact_revision: 2, current_revision: 10, is_ambiguous };
                 PeerHash { id: at as u64 + 1, response: Ok(response) }
             };

@@ -66,7 +66,8 @@ pub(super) async fn request_hashes_of(
 
 /// The checksum reports by member ID: first that of this member, then those of all members that respond.
 pub(super) async fn request_sums(host: &impl CorruptionHost) -> Vec<(u64, SumsReport)> {
-    let (own, cluster) = ((host.id(), SumsReport::of(host)), host.cluster());
+    let own = (host.id(), SumsReport::of(host));
+    let cluster = host.cluster();
     let others =
         cluster.members.values().filter(|other| other.id != host.id() && !host.is_unconfirmed(other.id));
     let responses = join_all(others.map(|other| async {

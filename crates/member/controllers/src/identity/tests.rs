@@ -40,7 +40,8 @@ fn greeting(from: u64, to: Option<u64>, sender: u64, receiver: u64) -> Greeting<
 
 #[test]
 fn a_restored_member_accepts_only_peers_with_its_log() {
-    let (mut own, cluster) = (restored(), cluster(4, false));
+    let mut own = restored();
+    let cluster = cluster(4, false);
     for (id, theirs, expected, case) in [
         (2, None, false, "a directory of etcd or of an earlier release"),
         (2, Some(EMPTY), false, "a founder of the old cluster"),
@@ -64,9 +65,10 @@ fn a_peer_of_etcd_is_confirmed_by_its_hash_and_by_who_has_started() {
         (false, true, true, false, "not restored"),
         (true, true, true, true, "restored late, and caught up from another member"),
     ] {
-        let (ours, cluster_info) = (cluster(3, started_here), cluster_info(&cluster(3, started_there)));
-        let (mut own, theirs) =
-            (restored(), Probed { cluster_info: &cluster_info, origin: &Origin::default() });
+        let ours = cluster(3, started_here);
+        let cluster_info = cluster_info(&cluster(3, started_there));
+        let mut own = restored();
+        let theirs = Probed { cluster_info: &cluster_info, origin: &Origin::default() };
         own.learn(view(&ours), 2, theirs, has_same_hash);
         assert_eq!(own.accepts(view(&ours), 2, None), expected, "{case}");
     }
@@ -74,7 +76,8 @@ fn a_peer_of_etcd_is_confirmed_by_its_hash_and_by_who_has_started() {
 
 #[test]
 fn only_a_directory_that_was_created_with_another_id_is_refused() {
-    let (cluster, changed) = (cluster(4, true), Err(Refusal::OtherDirectory));
+    let cluster = cluster(4, true);
+    let changed = Err(Refusal::OtherDirectory);
     for (from, to, sender, receiver, expected, case) in [
         (2, 1, 21, 11, Ok(()), "unchanged"),
         (2, 1, 23, 0, changed, "the sender was emptied"),
@@ -120,7 +123,8 @@ fn only_recent_requests_of_a_majority_for_this_member_stop_it() {
 #[test]
 fn only_a_majority_with_one_restored_origin_stops_a_member() {
     let outvotes = |origins: &[&'static str], voters| {
-        let (mut own, cluster) = (restored(), cluster(voters, false));
+        let mut own = restored();
+        let cluster = cluster(voters, false);
         for (from, origin) in (2..).zip(origins) {
             let greeting = Greeting { origin: Some(origin), ..greeting(from, Some(1), 0, 0) };
             assert_eq!(own.admit(view(&cluster), greeting), Err(Refusal::OtherOrigin));
@@ -226,7 +230,8 @@ fn one_of_two_clusters_on_the_same_machines_stops() {
         ("restored voters=3 running=1", "voters=3 running=1", (Admit, Admit)),
         ("voters=3 running=1 serves=1", "revision=1 serves=1", (IdentityDecision::Exit, Admit)),
     ] {
-        let (ones, others) = (side(one, 10), side(other, 20));
+        let ones = side(one, 10);
+        let others = side(other, 20);
         assert_eq!((meet(&ones, &others), meet(&others, &ones)), expected, "{one:?} and {other:?}");
     }
     assert_eq!(meet(&side("", 10), &side("stranger serves=100", 20)), Admit, "it does not name this machine");
@@ -270,7 +275,8 @@ fn a_declared_failover_fences_only_its_own_cluster_once() {
 
 #[test]
 fn former_peers_leave_room_for_the_directory_of_a_new_member() {
-    let (mut own, cluster) = (founder(), cluster(4, true));
+    let mut own = founder();
+    let cluster = cluster(4, true);
     let view = View { has_leader: true, ..view(&cluster) };
     for id in (100..200).chain([4]) {
         assert!(own.admit(view, greeting(id, Some(1), 2 * id + 1, 0)).is_ok());

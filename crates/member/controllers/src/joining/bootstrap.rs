@@ -427,7 +427,9 @@ mod tests {
 
     #[test]
     fn machines_form_one_cluster_and_all_find_it() {
-        let (mut bootstrapped, mut joined, mut disputed) = (0, 0, 0);
+        let mut bootstrapped = 0;
+        let mut joined = 0;
+        let mut disputed = 0;
         let sample = testkit::seeds::each(0..4_000, |seed| {
             let mut world = World::new(seed);
             (0..60).for_each(|_| world.step());
@@ -469,7 +471,8 @@ mod tests {
             })
         };
         let first = World::new(1).applicant(0);
-        let (this, other) = (|| Probe::Applicant(first.clone()), || cluster("a:2380 b:2380"));
+        let this = || Probe::Applicant(first.clone());
+        let other = || cluster("a:2380 b:2380");
         let moved = || Probe::FormerMember(urls("z:2380"));
         for (addresses, guessed, probes, enters) in [
             ("a:2380 b:2380", "a:2380 b:2380", [other(), other()], false),

@@ -278,7 +278,8 @@ fn disconnected_advice(
     let dead =
         ids.into_iter().filter(|id| connected_for(*id).is_none()).filter_map(|id| cluster.members.get(&id));
     let advise = |Member { id, peer_urls, .. }: &Member| {
-        let (urls, removal) = (peer_urls.join(","), removal(cluster, *id));
+        let urls = peer_urls.join(",");
+        let removal = removal(cluster, *id);
         format!("; the member at {urls} is not connected: start it, or run {removal} if it is gone for good")
     };
     dead.map(advise).collect()

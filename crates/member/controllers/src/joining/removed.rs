@@ -64,7 +64,8 @@ pub(crate) async fn settle(host: &impl IdentityHost) {
     if token.is_empty() {
         return;
     }
-    let (dir, cluster) = (host.shared_identity().dir.clone(), host.cluster());
+    let dir = host.shared_identity().dir.clone();
+    let cluster = host.cluster();
     let work = host.with_files(move |_, _| {
         record_membership(&dir, &token);
         log_failure(dir.delete_removed(|id| cluster.removed.contains(&id)));

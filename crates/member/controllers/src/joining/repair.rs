@@ -132,7 +132,8 @@ impl Memory {
 
     /// Records that a repair cannot continue, and raises the alarm once `delay` has passed.
     async fn block(&mut self, leader: &impl RepairHost, id: u64, reason: &str, delay: Duration) {
-        let (now, committed) = (leader.now(), leader.raft_status().hard_state.commit);
+        let now = leader.now();
+        let committed = leader.raft_status().hard_state.commit;
         let waiting = self.waiting.entry(id).or_insert(Waiting { since: now, committed });
         waiting.committed = committed;
         if now.saturating_sub(waiting.since) >= delay && !blocked(leader).contains(&id) {
@@ -253,7 +254,8 @@ fn decide(cluster: &Cluster, request: &RepairRequest, view: &View) -> Decision {
         Ok(place) => place,
         Err(reason) => return Decision::Refuse(RepairError::Removed(reason)),
     };
-    let (id, urls) = (place.id(), place.peer_urls());
+    let id = place.id();
+    let urls = place.peer_urls();
     let is_connected = view.of(id).connected_for.is_some();
     let is_the_member = urls.iter().any(|url| view.requester_at.contains(url));
     // Planted: copy-is-repaired.
@@ -486,7 +488,8 @@ pub async fn continue_repairs(leader: &impl RepairHost) -> bool {
     if leader.linearize().await.is_err() {
         return true;
     }
-    let (cluster, status) = (leader.cluster(), leader.raft_status());
+    let cluster = leader.cluster();
+    let status = leader.raft_status();
     memory.enter(status.hard_state.term);
     let Some((former, repair)) = cluster.unfinished_repair() else { return false };
     let id = repair.successor;
@@ -538,7 +541,8 @@ async fn end_alarms(leader: &impl RepairHost) {
 
 /// The voter to which a damaged leader hands over: the best successor that reports no damage.
 pub async fn undamaged_voter(leader: &impl RepairHost) -> Option<u64> {
-    let (mut voters, cluster) = (connected_voters(leader), leader.cluster());
+    let mut voters = connected_voters(leader);
+    let cluster = leader.cluster();
     while let Some(NodeId(id)) = leader.successor(&voters) {
         voters.retain(|other| other.0 != id);
         let conditions =

@@ -94,7 +94,8 @@ pub async fn request_repair(
     request: &RepairRequest,
     network: &(impl Transport + Clock),
 ) -> Result<Grant, RepairError> {
-    let (mut probed, mut members) = (Vec::new(), Vec::new());
+    let mut probed = Vec::new();
+    let mut members = Vec::new();
     let mut next = addresses.to_vec();
     // The first round probes the given addresses, and the second those that only the responses name.
     for _ in 0..2 {

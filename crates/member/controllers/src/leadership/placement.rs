@@ -65,7 +65,9 @@ pub(super) fn tick(host: &impl MembershipHost) {
 
 /// This member's measurements. A leader also includes its last round-trip times to members that are down.
 pub(crate) fn report(host: &impl RepairHost) -> Report {
-    let (raft, state, micros) = (host.raft(), host.leadership(), |time: Duration| time.as_micros() as u64);
+    let raft = host.raft();
+    let state = host.leadership();
+    let micros = |time: Duration| time.as_micros() as u64;
     let is_serving = host.phases().published.is_set() && !host.phases().stopping.is_set();
     let is_damaged = host.damage().is_some()
         || raft.is_recovering()
@@ -235,7 +237,8 @@ impl TermState {
             committed = host.raft().committed();
             host.sleep(LAG_HEARTBEATS * host.settings().heartbeat).await;
         }
-        let (cluster, leader) = (host.cluster(), host.id());
+        let cluster = host.cluster();
+        let leader = host.id();
         let mut connected = cluster.voters();
         connected.retain(|id| membership::uptime(host, *id).is_some());
         let others = connected.iter().filter(|id| **id != leader).filter_map(|id| cluster.members.get(id));
@@ -253,7 +256,8 @@ impl TermState {
     }
 
     fn may_move(&self, host: &impl RepairHost) -> bool {
-        let (settings, status) = (host.settings(), host.raft_status());
+        let settings = host.settings();
+        let status = host.raft_status();
         settings.leader_placement
             && !settings.preferred_leaders.iter().any(|name| name.trim() == settings.name)
             && (status.hard_state.term.0, status.transferee) == (self.term, None)

@@ -214,7 +214,8 @@ impl Escapes {
 
     /// Adds the result of a poll. Returns the better connected members, if their gain has lasted long enough.
     pub(super) fn add(&mut self, poll: &VoterPoll, now: Duration) -> Vec<u64> {
-        let (better, last_gain) = (poll.better_connected(), self.last_gain.get_or_insert(now));
+        let better = poll.better_connected();
+        let last_gain = self.last_gain.get_or_insert(now);
         if now - *last_gain >= Self::CALM {
             (self.count, self.polls) = (0, 0);
         }

@@ -53,7 +53,8 @@ mod tests {
 
     #[test]
     fn a_stall_lasts_until_the_call_returns() {
-        let (stall, second) = (WalWait::default(), Duration::from_secs(1));
+        let stall = WalWait::default();
+        let second = Duration::from_secs(1);
         assert_eq!(stall.waits(5 * second), Duration::ZERO);
         stall.begin(Duration::ZERO);
         assert_eq!(stall.waits(5 * second), 5 * second, "also at the very start");

@@ -48,7 +48,8 @@ impl Ticker {
 
     /// Gives a tick to Raft and to the leases, and checks this member's fitness to lead. Call [`engine::drive`] afterwards.
     pub fn tick(&mut self, host: &(impl MembershipHost + engine::Host)) {
-        let (now, settings) = (Clock::now(host), host.settings());
+        let now = Clock::now(host);
+        let settings = host.settings();
         let elapsed = now - std::mem::replace(&mut self.last, now);
         self.fitness.tick(host, host.shard_stall());
         engine::tick(host, elapsed > settings.heartbeat + settings.election_timeout);

@@ -49,7 +49,8 @@ pub async fn hand_over(host: &(impl MembershipHost + engine::Host)) {
 }
 
 async fn transfer_to_successor(host: &impl MembershipHost) {
-    let (mut untried, limit) = (connected_voters(host), host.settings().election_timeout);
+    let mut untried = connected_voters(host);
+    let limit = host.settings().election_timeout;
     let Some(mut to) = host.successor(&untried) else {
         return tracing::warn!(
             "cannot transfer the leadership, because no suitable voting member is connected"
@@ -114,7 +115,8 @@ mod tests {
 
     #[test]
     fn a_timeout_names_its_cause() {
-        let (timeout, elected) = (Duration::from_secs(1), Duration::from_secs(9));
+        let timeout = Duration::from_secs(1);
+        let elected = Duration::from_secs(9);
         let why = |before_election: u64, lost| {
             let since = elected.checked_sub(Duration::from_millis(before_election)).expect("a time");
             timeout_error(since, Some(elected), timeout, lost)

@@ -89,7 +89,8 @@ fn may_have_silent_etcd(host: &impl PeerPrograms) -> bool {
     if !host.shared_identity().met_etcd.load(Ordering::Relaxed) {
         return false;
     }
-    let (cluster, cairns) = (host.cluster(), host.shared_identity().lock().directories().peers.clone());
+    let cluster = host.cluster();
+    let cairns = host.shared_identity().lock().directories().peers.clone();
     let has_started = |id| cluster.members.get(&id).is_some_and(|one| !one.name.is_empty());
     !host.urls_of_possible_etcds(|id| has_started(id) && !cairns.contains_key(&id)).is_empty()
 }

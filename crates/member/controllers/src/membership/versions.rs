@@ -120,7 +120,8 @@ pub(crate) async fn monitor(host: &impl MembershipHost) {
 
 /// Asks all members for their versions, and proposes a new cluster version if necessary.
 pub(crate) async fn update(host: &impl MembershipHost) {
-    let (term, cluster) = (host.engine().primary_term(), host.cluster());
+    let term = host.engine().primary_term();
+    let cluster = host.cluster();
     let responses = request_all(host, &cluster, host.id(), host.settings().request_timeout()).await;
     if is_kept(&cluster) {
         return;

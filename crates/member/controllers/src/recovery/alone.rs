@@ -115,7 +115,8 @@ fn changes(settings: &ControllerSettings, id: u64, cluster: &Cluster) -> Vec<Con
         cluster.members.values().filter(|member| member.id != id).partition(takes_address);
     let vote = match own {
         None => {
-            let (name, peer_urls) = (settings.name.clone(), settings.peer_urls.clone());
+            let name = settings.name.clone();
+            let peer_urls = settings.peer_urls.clone();
             Some(apply::to_json(&Other { id, name, peer_urls, ..Other::default() }))
         }
         Some(own) if own.is_learner => {

@@ -92,7 +92,8 @@ pub fn raise_revision(
         let StoredMember { machine, shared, wal, log, .. } = stored;
         apply_all(backend, machine, &log.entries)?;
         // The raise gets an empty entry of its own, so that each index has one revision.
-        let (before, term) = (machine.applied().0, machine.applied().1.max(log.hard_state.term));
+        let before = machine.applied().0;
+        let term = machine.applied().1.max(log.hard_state.term);
         let entry = [Entry { term, index: before.next(), kind: EntryKind::Normal, data: [].into() }];
         let state = HardState { term, commit: before.next(), ..log.hard_state };
         wal.append(Some(&state), &entry).and_then(|()| wal.sync())?;

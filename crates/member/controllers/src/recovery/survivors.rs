@@ -158,7 +158,8 @@ impl Tail {
     /// The tail of a stopped member's log. Applies its committed entries first.
     pub fn of(backend: &backend::Backend, stored: &mut StoredMember) -> Result<Tail, StartupError> {
         super::apply_committed(backend, stored)?;
-        let ((index, term), revision) = (stored.machine.applied(), stored.shared.store.current_revision());
+        let (index, term) = stored.machine.applied();
+        let revision = stored.shared.store.current_revision();
         let mut tail = Tail::read(stored.id, &stored.wal.reader(), (term, index), (index, revision));
         tail.entries.extend(stored.log.entries.iter().filter(|entry| entry.index > index).cloned());
         Ok(tail)
@@ -171,7 +172,8 @@ impl Tail {
 
     /// The lowest position that a member of this history can have at `revision`. Only a write raises the revision, and only by one.
     pub fn reach_of_revision(&self, revision: i64) -> Reach {
-        let (mut index, mut more) = (self.applied.0, revision.saturating_sub(self.applied.1));
+        let mut index = self.applied.0;
+        let mut more = revision.saturating_sub(self.applied.1);
         while more > 0
             && let Some(entry) = self.get(index.next())
         {
@@ -223,7 +225,8 @@ impl Tail {
             if comparison.is_other_history || comparison.failure.is_some() || end <= self.committed {
                 return None;
             }
-            let (mut after, mut read) = (Index(0), Ok(None));
+            let mut after = Index(0);
+            let mut read = Ok(None);
             for start in cursor.map_or(vec![self.before.1, self.last().1], |cursor| vec![cursor]) {
                 if matches!(read, Ok(None)) {
                     (after, read) = (start, survivor.read(start).await);
@@ -307,7 +310,8 @@ pub async fn compare<E>(
     for _ in 0..survivors.len() {
         let before = taken_from.len();
         for (at, comparison) in comparisons.iter_mut().enumerate() {
-            let (survivor, mut cursor) = (&survivors[at], None);
+            let survivor = &survivors[at];
+            let mut cursor = None;
             while let Some(entries) = tail.next_batch(survivor, comparison, &mut cursor).await {
                 if decide(RecoveryFacts { surviving: Surviving::Entries, ..facts })
                     != RecoveryDecision::TakeEntries

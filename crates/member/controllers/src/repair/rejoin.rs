@@ -152,7 +152,8 @@ pub async fn rejoin(
     let record = files.read_record();
     let last = record.last.clone().ok_or(RejoinError::NoRecord)?;
     let has_data = files.has_data() && !files.has_begun_to_set_aside(&last);
-    let (began, mut logged) = (peers.now(), String::new());
+    let began = peers.now();
+    let mut logged = String::new();
     let way_out = match has_data {
         true => "",
         false => {

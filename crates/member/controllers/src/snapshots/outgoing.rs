@@ -142,7 +142,8 @@ mod tests {
 
     #[test]
     fn a_member_gets_one_snapshot_at_a_time() {
-        let (mut outgoing, now) = (Outgoing::default(), Duration::ZERO);
+        let mut outgoing = Outgoing::default();
+        let now = Duration::ZERO;
         assert_eq!(outgoing.request(A, now), RequestOutcome::Begin);
         assert_eq!(outgoing.request(A, now), RequestOutcome::InProgress, "one is being taken");
         outgoing.taken(A, Index(7), "a", now);
@@ -156,7 +157,8 @@ mod tests {
 
     #[test]
     fn the_number_of_transfers_is_bounded() {
-        let (mut outgoing, now) = (Outgoing::<()>::default(), Duration::ZERO);
+        let mut outgoing = Outgoing::<()>::default();
+        let now = Duration::ZERO;
         for id in 1..=MAX_TRANSFERS as u64 {
             assert_eq!(outgoing.request(NodeId(id), now), RequestOutcome::Begin);
         }
@@ -167,7 +169,8 @@ mod tests {
 
     #[test]
     fn failed_snapshots_are_retried_with_backoff() {
-        let (mut outgoing, start) = (Outgoing::<()>::default(), Duration::ZERO);
+        let mut outgoing = Outgoing::<()>::default();
+        let start = Duration::ZERO;
         let after = |seconds| start + Duration::from_secs(seconds);
         let request = |outgoing: &mut Outgoing<()>, seconds| outgoing.request(A, after(seconds));
         assert_eq!(request(&mut outgoing, 0), RequestOutcome::Begin);
@@ -209,7 +212,8 @@ mod tests {
     #[test]
     fn a_snapshot_that_raft_does_not_send_is_dropped() {
         let mut outgoing = Outgoing::default();
-        let (start, state) = (Duration::ZERO, std::rc::Rc::new(()));
+        let start = Duration::ZERO;
+        let state = std::rc::Rc::new(());
         let uses = || std::rc::Rc::strong_count(&state) - 1;
         outgoing.request(A, start);
         outgoing.taken(A, Index(7), std::rc::Rc::clone(&state), start);

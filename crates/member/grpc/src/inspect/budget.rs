@@ -18,7 +18,8 @@ fn signed(number: impl TryInto<i64>) -> i64 {
 }
 
 pub(super) fn of(member: &Member) -> MemoryBudget {
-    let (memory, budget) = (member.memory(), member.memory().budget());
+    let memory = member.memory();
+    let budget = member.memory().budget();
     let mode = match member.config().overload {
         Mode::Enforce => "enforce",
         Mode::Report => "report",
@@ -66,7 +67,8 @@ pub(super) fn advice(budget: &MemoryBudget) -> impl Iterator<Item = String> {
         format!("In the last ten minutes, requests of {} were refused for lack of memory.", name(client))
     });
     let waiting = most(|client| client.waiting).filter(|_| budget.waiting >= MANY_WAITING).map(|client| {
-        let (all, own) = (budget.waiting, client.waiting);
+        let all = budget.waiting;
+        let own = client.waiting;
         format!("{all} requests wait for memory or for their turn, {own} of them from {}.", name(client))
     });
     refused.into_iter().chain(waiting)

@@ -17,8 +17,9 @@ pub(crate) async fn clients(
     call: &Call,
     request: ClientsRequest,
 ) -> Result<ClientsResponse, Status> {
-    let (member, observers, own_request) =
-        (&*handlers.member, Arc::clone(&handlers.observers), request.clone());
+    let member = &*handlers.member;
+    let observers = Arc::clone(&handlers.observers);
+    let own_request = request.clone();
     let mut all = server::report(member, move |member| of(member, &observers, &own_request)).await;
     if request.whole_cluster {
         let own = std::mem::take(&mut all);
@@ -34,7 +35,8 @@ pub(crate) async fn clients(
 pub(super) fn of(member: &Member, observers: &Observers, request: &ClientsRequest) -> ClientsResponse {
     // The update also marks the clients that do not read their responses, which the descriptions below show.
     observers.history.update(member, &observers.load);
-    let (range, limit) = (KeyRange::prefix(&request.prefix), request.connection_limit());
+    let range = KeyRange::prefix(&request.prefix);
+    let limit = request.connection_limit();
     let mut found = ClientsResponse::default();
     for connection in member.clients.all() {
         let described = connection.describe(member, &range, request.watch_limit(), usize::MAX);

@@ -159,8 +159,8 @@ pub(crate) async fn members(
     _: MembersRequest,
 ) -> Result<MembersResponse, Status> {
     if member.replication.is_replica() {
-        let (name, client_urls) =
-            (member.config().duties.name.clone(), member.config().duties.client_urls.clone());
+        let name = member.config().duties.name.clone();
+        let client_urls = member.config().duties.client_urls.clone();
         let overview = Some(server::report(member, overview::of).await);
         let itself = MemberReport {
             id: member.id(),

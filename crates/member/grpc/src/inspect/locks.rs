@@ -90,7 +90,8 @@ pub(super) fn of(member: &Member, prefix: &Bytes, limit: usize) -> Result<LocksR
 fn acquired_at(store: &Store, name: &[u8], created: i64, current: i64) -> Option<i64> {
     let range = KeyRange::prefix(&Bytes::from([name, b"/"].concat()));
     let holds = |revision| store.all_keys(&range, revision, |key| key.create_revision >= created).ok();
-    let (mut waiting, mut holding) = (created.max(store.compact_revision()), current + 1);
+    let mut waiting = created.max(store.compact_revision());
+    let mut holding = current + 1;
     if holds(waiting)? {
         return (waiting == created).then_some(created);
     }

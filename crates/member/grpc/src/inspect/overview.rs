@@ -39,7 +39,9 @@ fn with_problems(member: &Member, with_progress: bool) -> OverviewResponse {
 }
 
 fn figures(member: &Member, with_progress: bool) -> OverviewResponse {
-    let (raft, store, backend) = (member.raft(), member.store(), member.backend());
+    let raft = member.raft();
+    let store = member.store();
+    let backend = member.backend();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let signed = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
     OverviewResponse {
@@ -93,7 +95,8 @@ fn backup(member: &Member) -> Option<Backup> {
         return Some(Backup { is_encrypted, ..Backup::default() });
     }
     let status = member.scheduled_backups.status();
-    let (oldest, newest) = (status.oldest.unwrap_or_default(), status.newest.unwrap_or_default());
+    let oldest = status.oldest.unwrap_or_default();
+    let newest = status.newest.unwrap_or_default();
     Some(Backup {
         time: newest.time,
         revision: newest.revision,

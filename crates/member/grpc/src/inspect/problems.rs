@@ -208,9 +208,11 @@ fn history(member: &Member, overview: &OverviewResponse, found: &mut Problems) {
             .0
             .extend(about_tenant(tenant).map(|text| Kind::TenantNearlyFull.with(text).about(&tenant.name)));
     }
-    let (cluster, mut named) = (member.cluster(), std::collections::BTreeSet::new());
+    let cluster = member.cluster();
+    let mut named = std::collections::BTreeSet::new();
     for overlap in cluster.tenancy.tenants().overlaps().filter(|overlap| named.insert(&overlap.outer.name)) {
-        let (user, command) = (&overlap.outer.user, overlap.command());
+        let user = &overlap.outer.user;
+        let command = overlap.command();
         let problem =
             Kind::TenantsOverlap.with(format!("The {overlap}, so user {user} gets the keys of both."));
         // The command is only in the text. `cairn status` and the console would add their own `--user` to a problem's command, and this command would read that as the tenant's user.
@@ -289,8 +291,10 @@ fn about_consistency(member: &Member) -> Vec<Problem> {
     let about = |id: &u64| match consistency_status.is_confirmed {
         true => about_diverged_member(member, *id, ""),
         false => {
-            let (own, other) = (name(member, member.id()), name(member, *id));
-            let (one, other) = ((&own).min(&other), (&own).max(&other));
+            let own = name(member, member.id());
+            let other = name(member, *id);
+            let one = (&own).min(&other);
+            let other = (&own).max(&other);
             Kind::DataDiffers
                 .with(format!(
                     "Members {one} and {other} have different data, and no majority shows which one is damaged."
@@ -321,7 +325,8 @@ fn about_diverged_member(member: &Member, id: u64, consequence: &str) -> Problem
 }
 
 fn about_tenant(tenant: &Tenant) -> Option<String> {
-    let (name, quota) = (&tenant.name, binary_size(tenant.quota.unsigned_abs()));
+    let name = &tenant.name;
+    let quota = binary_size(tenant.quota.unsigned_abs());
     let consequence = match tenant.bytes >= tenant.quota {
         true => "The tenant is full, so its new keys are refused.",
         false => "New keys that would exceed the quota are refused.",
@@ -411,7 +416,8 @@ fn about_peer(member: &Member, overview: &OverviewResponse, peer: &Peer) -> Opti
     }
     if member.has_bad_link(peer.id) {
         let own = name(member, member.id());
-        let (one, other) = ((&own).min(&who), (&own).max(&who));
+        let one = (&own).min(&who);
+        let other = (&own).max(&who);
         return Some(Kind::BadLink.with(format!(
             "The link between {one} and {other} loses packets or stalls. Check the network between them, its MTU, and the load of both machines."
         )));

@@ -31,7 +31,8 @@ pub(crate) async fn render(
         return Err(status::etcd(Etcd::FutureRev));
     }
     let reader = Reader::of(member, call, &[Need::Keys(Access::Read, &key, &[])]).map_err(status::of)?;
-    let (store, floor) = (member.store().clone(), reader.floor(member).unwrap_or(-1));
+    let store = member.store().clone();
+    let floor = reader.floor(member).unwrap_or(-1);
     let flow = service::flow::Flow::of(member, call, &key);
     let rendered = read_on_worker(&flow, move || {
         let before = if revision > 0 { revision.max(floor) + 1 } else { 0 };

@@ -26,7 +26,8 @@ pub(crate) async fn settings(
 
 /// The flags of this process. Some values are read from the running member, because a start can change them after the flags are parsed, as when it joins a cluster.
 pub(super) fn of(member: &Member) -> SettingsResponse {
-    let (config, duties) = (member.config(), &member.config().duties);
+    let config = member.config();
+    let duties = &member.config().duties;
     let mut settings = config.flags.0.clone();
     settings
         .retain(|one| !member.replication.is_replica() || !MEMBER_ONLY_FLAGS.contains(&one.name.as_str()));

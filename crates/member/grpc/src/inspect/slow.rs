@@ -15,7 +15,8 @@ pub(crate) async fn slow(
     call: &Call,
     request: SlowRequest,
 ) -> Result<SlowResponse, Status> {
-    let (member, observers) = (&*handlers.member, Arc::clone(&handlers.observers));
+    let member = &*handlers.member;
+    let observers = Arc::clone(&handlers.observers);
     let own =
         server::report(member, move |member| observers.history.report(member, &observers.load, &request))
             .await;

@@ -89,7 +89,8 @@ impl Times {
     /// The upper bound of a bucket, in seconds.
     fn end(bucket: usize) -> f64 {
         let power = (bucket / 8).saturating_sub(1);
-        let (first, width) = (((bucket - power * 8) as u64) << power, 1_u64 << power);
+        let first = ((bucket - power * 8) as u64) << power;
+        let width = 1_u64 << power;
         (first + width) as f64 / 1e6
     }
 

@@ -53,7 +53,8 @@ mod tests {
 
     /// The estimated events of each key, if `keys` keys take turns in responses of `batch` events. Also the number of samples.
     fn estimates(slice: usize, events: usize, keys: usize, batch: usize) -> (Vec<u64>, usize) {
-        let (mut counts, mut samples) = (vec![0; keys], 0);
+        let mut counts = vec![0; keys];
+        let mut samples = 0;
         for first in (0..events).step_by(batch) {
             let mut next = first;
             sample(slice, batch, |skipped, weight| {

@@ -94,12 +94,14 @@ mod tests {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (random >> 33) % below
         };
-        let (mut all, mut total) = ([Heaviest::default(), Heaviest::default()], [0; 2]);
+        let mut all = [Heaviest::default(), Heaviest::default()];
+        let mut total = [0; 2];
         let mut truth: HashMap<Vec<u8>, u64> = HashMap::default();
         for round in 0..400_000_u64 {
             // A tenth of the calls have one of 50 names, the others one of 100,000 that move on.
             let name = if next(10) == 0 { next(50) } else { 1_000 + round / 10 + next(100_000) };
-            let (name, calls) = (name.to_be_bytes(), 1 + next(3));
+            let name = name.to_be_bytes();
+            let calls = 1 + next(3);
             let half = usize::from(round >= 200_000);
             all[half].add(&name, reads(calls));
             total[half] += calls;

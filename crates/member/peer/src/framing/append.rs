@@ -154,7 +154,8 @@ impl AppendDecoder {
 
     fn read_entries(&mut self, mut frame: Bytes) -> Result<Received, Broken> {
         let count = frame.get_u64() as usize;
-        let (term, prev_index) = (self.term, self.index);
+        let term = self.term;
+        let prev_index = self.index;
         if term.0 == 0 {
             return Err(senseless("entries arrived before the stream's first full append message"));
         }

@@ -71,7 +71,8 @@ pub(crate) async fn receive(hub: &Arc<Hub>, request: Request<Incoming>) -> Resul
     let message = read_message(&mut source, &hub.bodies).await.map_err(|why| bad(&why))?;
     let Body::Snapshot(snapshot) = &message.body else { return Err(bad("wrong raft message type")) };
     check_parties(hub, &message)?;
-    let (from, index) = (message.from.0, snapshot.meta.index.0);
+    let from = message.from.0;
+    let index = snapshot.meta.index.0;
     check_sender(hub, &message, index).await.map_err(|why| {
         hub.refused(from, &why);
         bad(&why.to_string())
@@ -282,7 +283,8 @@ fn write_file(directory: &Path, index: u64, body: &mut Arriving) -> io::Result<S
     let temporary = Temporary(directory.join(format!("{index:016x}.{number}{PARTIAL}")));
     let mut writer = BufWriter::with_capacity(PIECE, SpaceGuard::new(fs::File::create_new(&temporary.0)?));
     writer.get_ref().check_room(body.live_bytes)?;
-    let (mut bytes, mut syncing) = (0, Duration::ZERO);
+    let mut bytes = 0;
+    let mut syncing = Duration::ZERO;
     while let copied @ 1.. = io::copy(&mut body.take(SYNC_EVERY), &mut writer)? {
         writer.flush()?;
         let began = Instant::now();

@@ -223,7 +223,8 @@ impl Member {
 
 /// Two connected members.
 pub fn pair() -> (Member, Member) {
-    let (one, two) = (Member::start(1), Member::start(2));
+    let one = Member::start(1);
+    let two = Member::start(2);
     one.add_peer(&two);
     two.add_peer(&one);
     (one, two)
@@ -244,7 +245,8 @@ pub fn entry(term: u64, index: u64, data: &[u8]) -> Entry {
 /// An append of `count` entries after `prev`, all of `term`.
 pub fn append(from: u64, to: u64, term: u64, prev: u64, count: u64, data: &[u8]) -> Message {
     let entries = (1..=count).map(|at| entry(term, prev + at, data)).collect();
-    let (prev_index, prev_term) = (Index(prev), Term(if prev == 0 { 0 } else { term }));
+    let prev_index = Index(prev);
+    let prev_term = Term(if prev == 0 { 0 } else { term });
     message(from, to, term, Body::Append { prev_index, prev_term, entries, commit: Index(prev) })
 }
 

@@ -89,7 +89,8 @@ impl FakePeer {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let taken = Arc::new(Mutex::new(Vec::new()));
-        let (list, serve) = (Arc::clone(&taken), Arc::new(serve));
+        let list = Arc::clone(&taken);
+        let serve = Arc::new(serve);
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 let Ok(stream) = stream else { return };
@@ -150,12 +151,15 @@ impl BreakableConnection {
         let target = member.url.trim_start_matches("http://").to_owned();
         let budget = Arc::new(Mutex::new(u64::MAX));
         let table = Arc::new(Mutex::new(Arc::new(())));
-        let (left, current) = (Arc::clone(&budget), Arc::clone(&table));
+        let left = Arc::clone(&budget);
+        let current = Arc::clone(&table);
         let fake_peer = FakePeer::start(move |near| {
             let Ok(far) = TcpStream::connect(&target) else { return };
-            let (near_too, far_too) = (near.try_clone().unwrap(), far.try_clone().unwrap());
+            let near_too = near.try_clone().unwrap();
+            let far_too = far.try_clone().unwrap();
             let entry = Arc::downgrade(&*current.lock().unwrap());
-            let (budget, entry_too) = (Arc::clone(&left), entry.clone());
+            let budget = Arc::clone(&left);
+            let entry_too = entry.clone();
             let back = std::thread::spawn(move || pass(far_too, near_too, &budget, &entry_too));
             pass(near, far, &left, &entry);
             let _ = back.join();

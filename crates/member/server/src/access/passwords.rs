@@ -275,7 +275,8 @@ mod tests {
 
     #[test]
     fn a_wrong_password_is_reported_even_after_a_cancellation() {
-        let (passwords, (report, reported)) = (Passwords::new(4), std::sync::mpsc::channel());
+        let passwords = Passwords::new(4);
+        let (report, reported) = std::sync::mpsc::channel();
         let login =
             std::pin::pin!(passwords.verify(None, "guess".into(), None, 4, move || report.send(()).unwrap()));
         let _ = login.poll(&mut std::task::Context::from_waker(std::task::Waker::noop()));
@@ -372,7 +373,8 @@ mod tests {
 
     #[test]
     fn a_long_queue_runs_newest_first_without_starving_the_oldest() {
-        let (shared, order) = (Queue::default(), Arc::new(Mutex::new(Vec::new())));
+        let shared = Queue::default();
+        let order = Arc::new(Mutex::new(Vec::new()));
         for number in 0..CROWDED_QUEUE + 5 {
             let order = Arc::clone(&order);
             let job = Box::new(move || {
@@ -388,8 +390,8 @@ mod tests {
 
     #[test]
     fn a_light_client_precedes_one_that_fills_the_queue() {
-        let (mut state, modest) =
-            (QueueState { completed: 1, ..QueueState::default() }, "127.0.0.1:1".parse().ok());
+        let mut state = QueueState { completed: 1, ..QueueState::default() };
+        let modest = "127.0.0.1:1".parse().ok();
         while state.add(None, Box::new(|| false)).is_ok() {}
         state.add(modest, Box::new(|| true)).unwrap();
         state.remove(0);

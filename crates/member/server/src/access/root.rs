@@ -173,7 +173,8 @@ pub(crate) async fn enable_authentication(member: &Member, password: &RootPasswo
 }
 
 async fn propose(member: &Member, password: &RootPassword) -> Result<(), Error> {
-    let (call, root) = (Call::new(Method::AuthEnable, Credentials::default()), || "root".to_owned());
+    let call = Call::new(Method::AuthEnable, Credentials::default());
+    let root = || "root".to_owned();
     let user = AuthUserAddRequest { name: root(), password: password.text.clone(), ..Default::default() };
     match users::user_add(member, &call, user).await {
         Ok(_) | Err(Error::Rejected(Rejection::Auth(auth::Error::UserAlreadyExist))) => {}
@@ -248,8 +249,10 @@ mod tests {
             let peer_urls = vec![url.to_owned()];
             apply::Member { id: member_id(&peer_urls, token), peer_urls, is_learner, ..Default::default() }
         };
-        let (a, b) = (member("a", "first", false), member("b", "first", false));
-        let (voter, learner) = (member("c", "time", false), member("d", "time", true));
+        let a = member("a", "first", false);
+        let b = member("b", "first", false);
+        let voter = member("c", "time", false);
+        let learner = member("d", "time", true);
         for (initial_members, added, token) in [
             (vec![&a], vec![&voter, &learner], "other"),
             (vec![&a, &b], vec![&voter, &learner], "first"),

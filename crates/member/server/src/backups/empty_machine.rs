@@ -63,8 +63,8 @@ impl backup::EmptyMachine for EmptyMachine<'_> {
     }
 
     fn hold(&self, reason: &str) -> Result<(), Error> {
-        let (dir, held) =
-            (self.config.dir(), HeldRestore { store: Some(self.store()), reason: reason.to_owned() });
+        let dir = self.config.dir();
+        let held = HeldRestore { store: Some(self.store()), reason: reason.to_owned() };
         let created = DirBuilder::new().recursive(true).mode(0o700).create(dir.root());
         created
             .and_then(|()| Ok(dir.update(|state| state.operations.held_restore = Some(held))?))

@@ -54,7 +54,8 @@ impl PeerLogs {
             }
         }
         let mut silent_since = self.silent_since.lock();
-        let (term, now) = (member.raft().term(), member.now());
+        let term = member.raft().term();
+        let now = member.now();
         silent_since.take_if(|(earlier, _)| no_response.is_none() || *earlier != term);
         match no_response {
             Some(error) if now < silent_since.get_or_insert((term, now)).1 + MAX_WAIT => {

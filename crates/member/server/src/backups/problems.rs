@@ -18,7 +18,8 @@ pub fn backup_problems(member: &Member) -> Vec<Problem> {
     let Some(backups) = member.config().backup.as_ref().filter(|_| is_writer) else { return Vec::new() };
     let now = backup::unix_time();
     let elected = now.saturating_sub_unsigned(member.recent.tenure(member.now()).as_secs());
-    let (status, plan) = (member.scheduled_backups.status(), &backups.plan);
+    let status = member.scheduled_backups.status();
+    let plan = &backups.plan;
     let source_clusters = member.scheduled_backups.control.source_clusters().into_iter().map(|source| {
         let fact = source.describe(member.cluster_id());
         let step = format!(

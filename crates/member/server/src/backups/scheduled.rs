@@ -151,8 +151,9 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
 
 /// Keeps the warnings about other clusters' backups current, once this member has written its own. Never returns.
 async fn check_other_backups(member: &Member, backups: &Backups, may_be_empty: bool) {
-    let (shared, cluster, restores) =
-        (&member.scheduled_backups, member.cluster_id(), member.config().restore_if_empty);
+    let shared = &member.scheduled_backups;
+    let cluster = member.cluster_id();
+    let restores = member.config().restore_if_empty;
     let [first, with_warning, without] = CHECK_INTERVALS;
     let mut backoff = Backoff::new(first, without);
     let mut may_lack_older = true;
@@ -388,7 +389,8 @@ impl Source for ThisMember {
     async fn take(&self) -> Result<PendingFull, Error> {
         let local = |SaveError::Failed(why)| Error::Local(why);
         // The time is read first, because computing the size of a large state can last seconds.
-        let (time, (begin, begun)) = (unix_time(), oneshot::channel());
+        let time = unix_time();
+        let (begin, begun) = oneshot::channel();
         let mut backup = begin_save(&self.member, admission::Permit::default(), Format::Bolt, |taken| {
             drop(begin.send(taken))
         })
@@ -413,7 +415,9 @@ impl Source for ThisMember {
     }
 
     async fn drill(&self, archive: &Archive, route: Route) -> Result<(), Error> {
-        let (member, archive, runtime) = (Arc::clone(&self.member), archive.clone(), Handle::current());
+        let member = Arc::clone(&self.member);
+        let archive = archive.clone();
+        let runtime = Handle::current();
         let (done, result) = oneshot::channel();
         // The drill applies entries, so it needs as large a stack as the apply thread.
         let thread = std::thread::Builder::new().name("backup-drill".to_owned()).stack_size(TXN_STACK_BYTES);

@@ -35,7 +35,8 @@ mod tests {
     #[test]
     fn order_does_not_matter_but_number_does() {
         let urls = |urls: &[&str]| urls.iter().map(|url| (*url).to_owned()).collect::<Vec<_>>();
-        let (a, b) = ("http://127.0.0.1:1", "http://127.0.0.2:2");
+        let a = "http://127.0.0.1:1";
+        let b = "http://127.0.0.2:2";
         assert!(equal(&urls(&[a, b]), &urls(&[b, a])));
         assert!(!equal(&urls(&[a]), &urls(&[a, b])));
         assert!(!equal(&urls(&[a]), &urls(&[b])));

@@ -114,7 +114,8 @@ pub(super) async fn respond(member: &Arc<Member>, body: &Bytes) -> Response<Byte
 
 fn read(member: &Member, after: Option<u64>) -> Result<Bytes, String> {
     let wal = member.replication.log().ok_or(peer::STOPPING)?;
-    let (revision, committed) = (member.store().current_revision(), member.raft().committed());
+    let revision = member.store().current_revision();
+    let committed = member.raft().committed();
     let last = member.raft_status().stable;
     let read = |after, bytes| wal.read(after, last, bytes).map_err(|error| error.to_string());
     let found = after.map(Index).filter(|after| *after <= last).map(|after| read(after, BYTES));

@@ -103,7 +103,8 @@ mod tests {
         let ask = |wanted: usize| {
             let urls = vec![server_with_members(3), server_with_members(4)];
             let suits = |known: &ClusterInfo| known.members.len() == wanted;
-            let (config, limit) = (crate::Config::default(), Duration::from_secs(10));
+            let config = crate::Config::default();
+            let limit = Duration::from_secs(10);
             request_from_any(&PeerClient::of(&config), urls, limit, Failures::Logged, suits)
                 .unwrap()
                 .members

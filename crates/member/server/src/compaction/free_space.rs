@@ -102,7 +102,8 @@ impl Schedule {
 fn check(member: &Member, schedule: &mut Schedule) {
     let file = member.backend().file();
     let needs = Needs { memory: file.defragment_memory(), disk: copy_bytes(member) };
-    let (in_use, quota) = (member.backend().size_in_use(), member.quota());
+    let in_use = member.backend().size_in_use();
+    let quota = member.quota();
     let space = Space {
         // The error can be ignored here, because an unreadable database stops the member anyway.
         is_of_earlier_format: file.is_of_earlier_format().unwrap_or(false),
@@ -147,7 +148,8 @@ fn only_looks_full(size: u64, in_use: u64, quota: u64) -> bool {
 
 fn migrate(member: &Member) -> Result<(), Error> {
     let backend = member.backend();
-    let (began, before) = (Instant::now(), backend.size());
+    let began = Instant::now();
+    let before = backend.size();
     tracing::info!(
         size = before,
         "the database is in the format of an earlier release; converting it to the current format"

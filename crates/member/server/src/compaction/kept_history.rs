@@ -85,14 +85,18 @@ fn heaviest_tenant(member: &Member) -> Option<String> {
 
 /// Describes the kept history. Returns None if this member has no `--keep-history` and the cluster keeps none.
 pub fn kept_history(member: &Member) -> Option<KeptHistory> {
-    let (cluster, store, requested) = (member.cluster(), member.store(), member.config().duties.keep_history);
-    let (tenancy, compacted) = (&cluster.tenancy, store.compact_revision());
+    let cluster = member.cluster();
+    let store = member.store();
+    let requested = member.config().duties.keep_history;
+    let tenancy = &cluster.tenancy;
+    let compacted = store.compact_revision();
     if requested.is_zero() && !tenancy.has_floors(store) {
         return None;
     }
     let seconds = |time: Duration| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     let oldest_time = if compacted > 0 { member.time_index().written(compacted) } else { None };
-    let (kept, cut) = (seconds(tenancy.keep_history()), tenancy.reason_of_cut(store));
+    let kept = seconds(tenancy.keep_history());
+    let cut = tenancy.reason_of_cut(store);
     let is_short = oldest_time.map_or(cut.is_some(), |oldest| backup::unix_time() - oldest < kept);
     let shortfall = match (member.compaction.progress.obstacle(), cut) {
         (Some(obstacle), _) if requested > tenancy.keep_history() => obstacle.to_string(),

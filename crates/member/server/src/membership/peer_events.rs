@@ -76,7 +76,8 @@ impl Events for PeerEvents {
     /// An entry that this version cannot decode would stop the member once it is committed. Such entries are accepted only from the leader's stream, since later versions may write them.
     fn check_posted(&self, message: &Message) -> Result<(), SuspectMessage> {
         let Some(member) = self.member() else { return Ok(()) };
-        let (raft, body) = (member.raft(), &message.body);
+        let raft = member.raft();
+        let body = &message.body;
         let is_from_leader = matches!(body, Body::Append { .. } | Body::Heartbeat { .. } | Body::Snapshot(_));
         if (is_from_leader || *body == Body::TimeoutNow) && message.term.0 > raft.term() && raft.leader() != 0
         {

@@ -186,7 +186,8 @@ mod tests {
 
     #[test]
     fn the_text_equals_that_of_the_prometheus_library() {
-        let (registry, twin) = (Registry::new(), Registry::new());
+        let registry = Registry::new();
+        let twin = Registry::new();
         let times = Times::new(&registry, shape("t"));
         let options = prometheus::HistogramOpts::new("t", "Times.").buckets(vec![0.0001, 0.0002, 0.0004]);
         let histogram = prometheus::Histogram::with_opts(options).expect("a histogram");

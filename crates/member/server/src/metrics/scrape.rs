@@ -472,7 +472,8 @@ fn optional_features(member: &Member, to: &Readings) {
 /// The metrics of the fence, of this replica, and of the replicas that follow this process. A cluster that never had a replica exports only the member's name. By that name, an alert sees that a former replica has become a member, and is not missing.
 fn replicas(member: &Member, to: &Readings) {
     let lineage = &member.cluster().lineage;
-    let (is_replica, is_fenced) = (member.replication.is_replica(), lineage.fence.is_some());
+    let is_replica = member.replication.is_replica();
+    let is_fenced = lineage.fence.is_some();
     if !is_replica {
         to.labelled(
             "cairn_server_member",

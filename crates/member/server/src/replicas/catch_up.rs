@@ -51,12 +51,15 @@ async fn compare_running(
     choices: PromotionChoices,
 ) -> (Verdict, String, CatchUp) {
     let follower = follower::of(member);
-    let (applied, last) = (member.time_index().newest(0), follower.upstream.position());
-    let (id, last) = (member.id(), (Term(last.term), Index(last.index)));
+    let applied = member.time_index().newest(0);
+    let last = follower.upstream.position();
+    let id = member.id();
+    let last = (Term(last.term), Index(last.index));
     let mut tail = Tail::read(id, wal, last, (Index(applied.index), applied.revision));
     let mut urls = follower.upstream.other_replicas();
     urls.extend(follower.upstream.urls().iter().map(ToString::to_string).chain(member.member_urls()));
-    let (config, incarnation) = (member.config(), member.cluster().lineage.incarnation);
+    let config = member.config();
+    let incarnation = member.cluster().lineage.incarnation;
     let search = Search { config, id, cluster_id: member.cluster_id(), incarnation };
     let facts = RecoveryFacts { is_explicit: choices.drop_writes, ..FACTS };
     let needs_backups = facts.needs_backups()

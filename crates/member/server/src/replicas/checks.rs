@@ -42,7 +42,8 @@ pub(super) enum Plan {
 
 /// Runs all checks. For a planned promotion, it also returns the IDs of the members, which have all confirmed that they honor a fence.
 pub(super) async fn run(member: &Member, follower: &Follower, plan: Plan) -> (Vec<PromotionCheck>, Vec<u64>) {
-    let (is_planned, upstream) = (plan == Plan::Planned, &follower.upstream);
+    let is_planned = plan == Plan::Planned;
+    let upstream = &follower.upstream;
     let (source, members) = match plan {
         Plan::Planned => match members(member, follower).await {
             Ok(members) => {
@@ -65,8 +66,8 @@ pub(super) async fn run(member: &Member, follower: &Follower, plan: Plan) -> (Ve
         Plan::Unplanned => source.0 == Verdict::Failed && upstream.is_current(member.now()),
         Plan::Forced => false,
     };
-    let (mut replica_check, mut hashes) =
-        (None, ok("not compared, because this promotion does not contact the cluster"));
+    let mut replica_check = None;
+    let mut hashes = ok("not compared, because this promotion does not contact the cluster");
     if is_connected {
         let url = member.config().duties.peer_urls.first().cloned().unwrap_or_default();
         replica_check = replica::call(member, upstream, Call::ReplicaCheck(url))
@@ -277,7 +278,8 @@ fn unfit_reason(member: &Member, follower: &Follower) -> Option<String> {
     }
     let used = member.backend().size_in_use();
     if let Some(quota) = follower.quota.limit().filter(|quota| used >= *quota) {
-        let (used, quota) = (api::binary_size(used), api::binary_size(quota));
+        let used = api::binary_size(used);
+        let quota = api::binary_size(quota);
         return Some(format!(
             "its database size of {used} has reached its quota of {quota}. Restart it with a higher \
              --quota-backend-bytes"

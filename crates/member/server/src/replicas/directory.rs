@@ -91,8 +91,9 @@ pub(crate) fn retire(config: &Config) -> Result<(), StartError> {
 /// Waits until a process at `--join` confirms that its log continues the data of this replica. Raft would not notice another history.
 pub(crate) async fn check_join(config: &Config, record: &Record) -> Result<(), StartError> {
     let (cluster_id, position, lineage) = config.dir().lock().map(|_lock| apply_and_flush(config))??;
-    let (link, incarnation, call) =
-        (link::of(config), lineage.incarnation, Some(Call::Feed(Reports::default())));
+    let link = link::of(config);
+    let incarnation = lineage.incarnation;
+    let call = Some(Call::Feed(Reports::default()));
     let request =
         Request { cluster_id, incarnation, replica: record.id, position, call, ..Request::default() };
     config.duties.secret.demand();
@@ -349,8 +350,9 @@ pub(crate) fn promote(config: &Config, record: Record) -> Result<(), StartError>
     let _lock = dir.lock()?;
     let backend = open_store(config, &dir)?;
     if open_machine(&backend)?.1.cluster.get().lineage.incarnation != incarnation {
-        let (name, peer_urls, client_urls) =
-            (config.duties.name.clone(), config.duties.peer_urls.clone(), config.duties.client_urls.clone());
+        let name = config.duties.name.clone();
+        let peer_urls = config.duties.peer_urls.clone();
+        let client_urls = config.duties.client_urls.clone();
         let member = apply::Member { id: record.id, name, peer_urls, client_urls, is_learner: false };
         let mut stored = bootstrap::read_stored(config, &backend)?;
         if let Some(catch_up) = &catch_up {
@@ -366,8 +368,8 @@ pub(crate) fn promote(config: &Config, record: Record) -> Result<(), StartError>
     }
     let (_, shared) = open_machine(&backend)?;
     begin_log(config, (record.id, record.cluster_id), &backend)?;
-    let (is_planned, first_revision) =
-        (shared.cluster.get().lineage.is_continuous, shared.store.current_revision());
+    let is_planned = shared.cluster.get().lineage.is_continuous;
+    let first_revision = shared.store.current_revision();
     let last_revision =
         if is_planned { first_revision } else { first_revision.saturating_sub_unsigned(revision_bump(age)) };
     let parent = catch_up.and_then(|found| found.parent);

@@ -238,7 +238,8 @@ pub(crate) fn run(member: &Member, entries: Vec<Entry>) -> Result<(), String> {
 
 /// Periodically saves what the replica needs after a restart: the URLs that it has learned, and the time at which it was current. Returns only if the data are damaged, with a description of the damage.
 async fn monitor(member: &Member, upstream: &Upstream) -> String {
-    let (mut saved, mut learned) = (None, upstream.learned());
+    let mut saved = None;
+    let mut learned = upstream.learned();
     loop {
         controllers::sleep_until_aligned_tick(member, INTERVAL).await;
         if let Some(damage) = member.damage() {
@@ -246,7 +247,8 @@ async fn monitor(member: &Member, upstream: &Upstream) -> String {
         }
         // Errors in the following steps are ignored, because the next iteration repeats them.
         let _ = promotion::resume(member, of(member)).await;
-        let (now, stored) = (upstream.learned(), upstream.learned());
+        let now = upstream.learned();
+        let stored = upstream.learned();
         if now != learned && change_record(member, |record| record.learned = stored).await.is_ok() {
             learned = now;
         }
@@ -285,7 +287,8 @@ impl ReplicaHost for Member {
         let prepared = prepared.map_err(|error| Error::Disk(error.to_string()))?;
         self.snapshots.accept(meta.index, prepared.map_err(|error| Error::Disk(error.to_string()))?);
 
-        let (index, term) = (meta.index, meta.term);
+        let index = meta.index;
+        let term = meta.term;
         let snapshot = Snapshot { meta, data: Arc::default() };
         of(self).persist(self, (index, term), Vec::new(), Some(snapshot.clone())).await;
         engine::commit_snapshot(self, snapshot);
@@ -295,7 +298,8 @@ impl ReplicaHost for Member {
     }
 
     async fn succeed(&self, succession: Succession) -> Result<(), Error> {
-        let (follower, disk) = (of(self), |error: io::Error| Error::Disk(error.to_string()));
+        let follower = of(self);
+        let disk = |error: io::Error| Error::Disk(error.to_string());
         // This replica may have missed the handover. Signaling it now cancels a promotion of this replica, which releases the lock below.
         follower.incarnation.send_replace(None);
         let _promoting = follower.promoting.lock().await;
@@ -306,7 +310,8 @@ impl ReplicaHost for Member {
         flush(self).await.map_err(disk)?;
         change_record(self, |record| record.stage = Stage::Fetched).await.map_err(disk)?;
         let snapshot = Snapshot { meta: succession.meta(), data: apply::to_json(&succession)[..].into() };
-        let (index, term) = (snapshot.meta.index, snapshot.meta.term);
+        let index = snapshot.meta.index;
+        let term = snapshot.meta.term;
         engine::commit_snapshot(self, snapshot.clone());
         self.drive();
         self.replication.feed.wait_for(index.0).await;

@@ -58,8 +58,8 @@ fn revision_to_request(revision: i64, compact_revision: i64) -> i64 {
 
 /// The hash on which a majority of the voters agrees, at most `age` old. The computation continues if the future is dropped.
 pub(super) async fn of_cluster(member: &Member, age: Duration) -> Result<Hash, Refusal> {
-    let (since, member) =
-        (member.now().saturating_sub(age), member.this().ok_or_else(|| unavailable("is stopping"))?);
+    let since = member.now().saturating_sub(age);
+    let member = member.this().ok_or_else(|| unavailable("is stopping"))?;
     let cached = move |member: &Member| {
         let last = (*member.replication.cluster_hash.last.lock())?;
         (last.began >= since && last.hash.compact_revision == member.store().compact_revision())
@@ -95,10 +95,12 @@ pub(super) async fn of_cluster(member: &Member, age: Duration) -> Result<Hash, R
 }
 
 async fn find_majority_hash(member: &Member) -> Result<MajorityHash, String> {
-    let (began, cluster) = (member.now(), member.cluster());
+    let began = member.now();
+    let cluster = member.cluster();
     let own = member.hash_kv(0).await.map_err(|error| error.to_string())?;
     let limit = controllers::calls::hashes::time_limit(member) + 4 * (member.now() - began);
-    let (voters, revision) = (cluster.voters(), revision_to_request(own.revision, own.compact_revision));
+    let voters = cluster.voters();
+    let revision = revision_to_request(own.revision, own.compact_revision);
     let mut requests = Vec::new();
     for id in &voters {
         requests.push(hash_of(member, &cluster.members[id], (own, revision), limit));

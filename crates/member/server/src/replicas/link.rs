@@ -70,7 +70,8 @@ impl Link for PeerClient<'_> {
             post.extensions_mut().insert(client::LongestResponse(wire::LONGEST));
             post
         };
-        let (encoded, mut redials) = (post(&request), 0..REDIALS);
+        let encoded = post(&request);
+        let mut redials = 0..REDIALS;
         let sent = loop {
             match controllers::Transport::send(self, url, encoded.clone(), Signing::Signed, limit).await {
                 Ok(response) if response.status() == StatusCode::MISDIRECTED_REQUEST => {

@@ -78,7 +78,8 @@ pub async fn promote(
     let step = spawn_step(Arc::clone(member), action, dry_run, choices);
     let (has_changed, checks) = step.await.map_err(|error| FenceError::Unknown(error.to_string()))??;
     let promotion = member.replication.promotion.clone().filter(|_| member.phases.published.is_set());
-    let (header, name) = (Some(member.header(0)), member.config().duties.name.clone());
+    let header = Some(member.header(0));
+    let name = member.config().duties.name.clone();
     Ok(PromoteReplicaResponse { header, name, promotion, has_changed, checks })
 }
 
@@ -141,7 +142,8 @@ async fn take_step(
     action: Action,
     mut choices: PromotionChoices,
 ) -> Result<(bool, Vec<PromotionCheck>), PromotionError> {
-    let (replication, lineage) = (&member.replication, member.applied_lineage());
+    let replication = &member.replication;
+    let lineage = member.applied_lineage();
     let follower = match (action, &replication.follower, &replication.promotion) {
         (Action::Revert, _, Some(_)) if lineage.fence.is_none() => return Err(PromotionError::IsPromoted),
         (Action::Revert, ..) => return Ok((fence::revert(member, can_be_fenced(member)).await?, Vec::new())),
@@ -180,8 +182,8 @@ async fn take_step(
             return Err(PromotionError::IntentNeeded);
         }
         let is_failover = choices.intent == Intent::Failover;
-        let (incarnation, promoted) =
-            (member.cluster().lineage.incarnation, Some(member.config().duties.name.clone()));
+        let incarnation = member.cluster().lineage.incarnation;
+        let promoted = Some(member.config().duties.name.clone());
         let announcement = Request { incarnation, replica: member.id(), promoted, ..Request::default() };
         // Only a failover is announced, because a copy must not keep other replicas from a failover.
         if is_failover
@@ -364,7 +366,8 @@ impl FenceHost for Member {
 
 /// Announces an unplanned promotion to the sources and to the other replicas, which may not know this replica. Returns the first objection, if there is one.
 async fn announce(member: &Member, follower: &Follower, announcement: &Request) -> Option<String> {
-    let (sources, other_replicas) = (&member.config().replica_of, follower.upstream.other_replicas());
+    let sources = &member.config().replica_of;
+    let other_replicas = follower.upstream.other_replicas();
     let mut sent = Vec::new();
     for url in sources.iter().chain(&other_replicas) {
         sent.push(member.send(
@@ -402,10 +405,9 @@ pub(super) async fn record_announcement(member: &Arc<Member>, request: &Request)
         }
         None => {}
     }
-    let (shared, rival) = (
-        Arc::clone(member),
-        CompetingReplica { incarnation: request.incarnation, id: request.replica, name: name.clone() },
-    );
+    let shared = Arc::clone(member);
+    let rival =
+        CompetingReplica { incarnation: request.incarnation, id: request.replica, name: name.clone() };
     // A failed write is only logged, because a full disk here must not block the other replica's promotion.
     if let Ok(Err(error)) =
         spawn::blocking(move || follower::of(&shared).record_announcement(&shared, &rival)).await
@@ -419,7 +421,8 @@ pub(super) async fn record_announcement(member: &Arc<Member>, request: &Request)
     }
     // `hops` is 0 if the sender has addressed this replica as its source. Only then is the announcement passed on, or it could circle forever.
     if request.hops == 0 {
-        let (shared, announcement) = (Arc::clone(member), request.clone());
+        let shared = Arc::clone(member);
+        let announcement = request.clone();
         tokio::spawn(async move { announce(&shared, follower::of(&shared), &announcement).await });
     }
     Ok(())

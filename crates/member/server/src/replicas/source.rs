@@ -34,7 +34,8 @@ pub(crate) async fn respond(member: &Arc<Member>, request: &http::Request<Bytes>
     if request.method() != Method::POST {
         return not_allowed(&Method::POST);
     }
-    let (caller, remote) = (peer::caller(request), request.extensions().get::<peer::Remote>());
+    let caller = peer::caller(request);
+    let remote = request.extensions().get::<peer::Remote>();
     let Some(request) = wire::decode::<Request>(request.body()) else {
         return error(StatusCode::BAD_REQUEST, "the request is malformed");
     };
@@ -256,7 +257,9 @@ fn propose(member: &Member, commands: Vec<Bytes>) -> Result<Vec<u32>, Refusal> {
     if member.raft().committed().saturating_sub(member.raft().applied()) > MAX_GAP {
         return Err(busy());
     }
-    let (cluster, mut entries, mut too_large) = (member.cluster(), Vec::new(), Vec::new());
+    let cluster = member.cluster();
+    let mut entries = Vec::new();
+    let mut too_large = Vec::new();
     for (at, data) in (0..).zip(commands) {
         if data.len() > member.config().max_request_bytes {
             too_large.push(at);

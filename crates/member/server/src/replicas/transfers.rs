@@ -67,8 +67,8 @@ impl Transfers {
                 return Err(Refusal::new(Reason::Busy, "is busy sending snapshots to other replicas"));
             }
             let member = member.this().filter(|member| !member.phases.stopping.is_set());
-            let (member, (begin, begun)) =
-                (member.ok_or_else(|| unavailable("is stopping"))?, oneshot::channel());
+            let member = member.ok_or_else(|| unavailable("is stopping"))?;
+            let (begin, begun) = oneshot::channel();
             let backup =
                 begin_save(&member, Permit::default(), Format::Pairs, |begun| drop(begin.send(begun)))
                     .map_err(failed)?;
@@ -85,7 +85,8 @@ impl Transfers {
 
 impl Transfer {
     async fn read(&mut self, wanted: usize) -> Result<Piece, Refusal> {
-        let (until, mut bytes) = (Instant::now() + PIECE_TIME, Vec::new());
+        let until = Instant::now() + PIECE_TIME;
+        let mut bytes = Vec::new();
         while bytes.len() < wanted
             && let Ok(piece) = timeout_at(until, self.backup.recv()).await
         {

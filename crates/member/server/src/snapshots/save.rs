@@ -83,7 +83,8 @@ pub(crate) fn begin_save(
     format: Format,
     begun: impl FnOnce(Begun) + Send + 'static,
 ) -> Result<SavedPieces, SaveError> {
-    let (member, (send, receive)) = (Arc::clone(member), mpsc::channel(READ_AHEAD));
+    let member = Arc::clone(member);
+    let (send, receive) = mpsc::channel(READ_AHEAD);
     let make = move || {
         let _turn = turn;
         let _giving_way = member.backend().give_way();

@@ -127,7 +127,8 @@ impl RunningMember {
         let to_do = Arc::new(Mutex::new(Some((to_do, listener))));
         server
             .serve(move |shard| {
-                let (member, taken) = (Arc::clone(&member), to_do.lock().take());
+                let member = Arc::clone(&member);
+                let taken = to_do.lock().take();
                 Box::pin(async move {
                     assert_eq!(shard, 0, "these members have one shard");
                     let Some((mut to_do, listener)) = taken else { return };
@@ -253,7 +254,8 @@ fn shut_down(server: Server) -> u64 {
         !member.raft().is_leader() || member.peers().status().iter().all(is_known)
     });
     let closing = server.stop();
-    let (id, leader) = (member.id(), member.raft().leader());
+    let id = member.id();
+    let leader = member.raft().leader();
     drop(member);
     RUNNING.lock().extract_if(.., |running| *running == id).next();
     assert!(closing.wait(TIMEOUT), "the database stays open");
@@ -381,7 +383,8 @@ pub fn elect(members: &[RunningMember], at: usize) {
         wait_until("the members are connected", || members.iter().all(is_connected));
     }
     // A member refuses its vote until it has checked the candidate's directory, so campaigns are retried with backoff.
-    let (mut next, mut backoff) = (Instant::now(), Duration::from_millis(20));
+    let mut next = Instant::now();
+    let mut backoff = Duration::from_millis(20);
     wait_until("one of them leads", || {
         let has_leader = members.iter().any(|running| running.member().raft().is_leader());
         if !has_leader && Instant::now() >= next {

@@ -28,7 +28,8 @@ pub async fn campaign(
     request: CampaignRequest,
 ) -> Result<CampaignResponse, Error> {
     let memory = flow::admit_waiter(&**host, call)?;
-    let (session, CampaignRequest { name, lease, value }) = (Session::open(host, call)?, request);
+    let session = Session::open(host, call)?;
+    let CampaignRequest { name, lease, value } = request;
     let lease = session.lease(lease).await?;
     let mut waiter = LockWaiter::join(session, memory, &name, lease, &value).await?;
     waiter.wait().await?;
@@ -61,7 +62,8 @@ pub async fn leader(
     request: LeaderRequest,
 ) -> Result<Reserved<LeaderResponse>, Error> {
     let _in_flight = flow::admit_call(&**host, call, b"", || request.name.len())?;
-    let (session, flow) = (Session::open(host, call)?, Flow::of(&**host, call, b""));
+    let session = Session::open(host, call)?;
+    let flow = Flow::of(&**host, call, b"");
     let (leader, permit) = current_leader(&session, &flow, &request.name).await?;
     if leader.kv.is_some() { Ok((leader, permit)) } else { Err(Error::NoElectedLeader) }
 }

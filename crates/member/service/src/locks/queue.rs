@@ -52,7 +52,8 @@ impl<H: LockHost> LockWaiter<H> {
         lease: i64,
         value: &Bytes,
     ) -> Result<Self, Error> {
-        let (host, key) = (Arc::clone(&session.host), key(name, lease));
+        let host = Arc::clone(&session.host);
+        let key = key(name, lease);
         let mut waiter = Self {
             claim: Claim::new(&session, &key),
             session,
@@ -70,7 +71,8 @@ impl<H: LockHost> LockWaiter<H> {
     }
 
     async fn take_place(&mut self, lease: i64, value: &Bytes) -> Result<(), Error> {
-        let (name, key) = (self.name.clone(), self.key.clone());
+        let name = self.name.clone();
+        let key = self.key.clone();
         loop {
             let create = TxnRequest {
                 compare: vec![txn::created_at(&key, 0)],
@@ -83,7 +85,8 @@ impl<H: LockHost> LockWaiter<H> {
                 self.was_free = txn::read_at(&mut created, 1)?.count == 1;
                 return Ok(());
             }
-            let (own, oldest) = (pair_at(&mut created, 0)?, pair_at(&mut created, 1)?);
+            let own = pair_at(&mut created, 0)?;
+            let oldest = pair_at(&mut created, 1)?;
             let is_oldest = own.key == oldest.key;
             let join = TxnRequest {
                 // The second comparison keeps `is_oldest` valid: while the oldest key exists, it does not change which key has the lock.
@@ -110,9 +113,11 @@ impl<H: LockHost> LockWaiter<H> {
         created: Option<i64>,
         is_oldest: bool,
     ) -> Result<TxnResponse, Error> {
-        let (mut claim, memory) = (Claim::new(&self.session, &self.key), Arc::clone(&self.memory));
+        let mut claim = Claim::new(&self.session, &self.key);
+        let memory = Arc::clone(&self.memory);
         let link = CallerLink::default();
-        let (_caller, task_link) = (link.guard(), link.clone());
+        let _caller = link.guard();
+        let task_link = link.clone();
         let outcome = self.session.detach(async move {
             let _memory = memory;
             let response = claim.session.write(request, &task_link).await?;

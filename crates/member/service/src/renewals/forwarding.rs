@@ -68,7 +68,8 @@ impl ForwardedRenewals {
 
 /// Forwards renewals to the leader until none wait.
 pub async fn forward(host: &impl ServiceHost) {
-    let (queue, mut in_flight) = (&host.service().forwarded, FuturesUnordered::new());
+    let queue = &host.service().forwarded;
+    let mut in_flight = FuturesUnordered::new();
     while let Some(batch) = queue.take() {
         let gap = MIN_GAP.max(GAP_PER_REQUEST * batch.len() as u32);
         in_flight.push(async move {
@@ -85,7 +86,8 @@ pub async fn forward(host: &impl ServiceHost) {
 /// Retries until the leader responds, or no client waits any more.
 async fn forward_batch(host: &impl ServiceHost, batch: Vec<QueuedRenewals>) {
     let ids: Vec<i64> = batch.iter().flat_map(|waiting| waiting.ids.iter().copied()).collect();
-    let (ids, until) = (&ids[..], host.now() + host.service().settings.request_timeout);
+    let ids = &ids[..];
+    let until = host.now() + host.service().settings.request_timeout;
     let is_abandoned = || batch.iter().all(|one| one.sender.is_closed());
     let attempt = |limit| async move {
         match host.status().is_leader() {
@@ -112,7 +114,8 @@ async fn forward_batch(host: &impl ServiceHost, batch: Vec<QueuedRenewals>) {
 
 /// Renews at the leader without a read round there. This member's own read round runs concurrently and confirms the leader's term, so both need only one round trip. It is used if this member and the leader are a quorum.
 async fn renew_during_round(host: &impl ServiceHost, ids: &[i64], limit: Duration) -> Option<Vec<Renewed>> {
-    let (term, began) = (host.status().term(), host.now());
+    let term = host.status().term();
+    let began = host.now();
     let mut round = pin!(maybe_done(read_keys(host)));
     let drive_round = async {
         round.as_mut().await;

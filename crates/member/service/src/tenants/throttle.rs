@@ -216,8 +216,8 @@ mod tests {
     /// The busy client always tries first, and each of its writes uses 750 ms' worth of the rate.
     #[test]
     fn a_busy_client_does_not_overtake_a_waiting_write_until_that_is_refused() {
-        let (mut bucket, mut clients) =
-            (Bucket::default(), [(750.0, Duration::ZERO), (25.0, Duration::ZERO)]);
+        let mut bucket = Bucket::default();
+        let mut clients = [(750.0, Duration::ZERO), (25.0, Duration::ZERO)];
         for now in (0..2_000).map(|retry| retry * super::super::RETRY) {
             for (bytes, since) in &mut clients {
                 assert!(now - *since < LONGEST_WAIT, "{bytes} bytes at {now:?}");

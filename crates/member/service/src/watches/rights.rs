@@ -51,7 +51,8 @@ struct OpenStream {
 
 impl Default for WatchRights {
     fn default() -> Self {
-        let (users, streams) = (BTreeMap::new(), BTreeMap::new());
+        let users = BTreeMap::new();
+        let streams = BTreeMap::new();
         Self { reason: Arc::from(REVOKED), seen: 0, left: 0, last: None, users, streams }
     }
 }
@@ -267,7 +268,9 @@ mod tests {
         add_user(&auth, "root", "root");
         add_user(&auth, "ann", "reads");
         auth.change(Store::enable).unwrap();
-        let (mut hub, mut rights, waker) = (Hub::new(1), WatchRights::default(), Waker::noop());
+        let mut hub = Hub::new(1);
+        let mut rights = WatchRights::default();
+        let waker = Waker::noop();
         let stream = hub.open_stream();
         let caller = || Ok(Caller { user: "ann".into(), revision: auth.revision() });
         rights.set_user(&auth, stream, auth.identify(false, caller).unwrap());
@@ -280,7 +283,8 @@ mod tests {
         revoke(&auth, "reads", "a");
         assert!(!rights.is_settled(&auth) && !rights.may_send(&auth, &mut hub, stream, 1, waker));
         rights.begin_round(&auth);
-        let (mut steps, mut before) = (0, hub.counts().watchers);
+        let mut steps = 0;
+        let mut before = hub.counts().watchers;
         while rights.has_more() {
             let may_send = rights.may_send(&auth, &mut hub, stream, 1, waker);
             assert!(!may_send || hub.counts().watchers == WATCHES / 2, "some are not looked at");
@@ -311,7 +315,8 @@ mod tests {
             .for_each(|user| add_user(&auth, &format!("u{user}"), if user == 0 { "one" } else { "many" }));
         auth.change(Store::enable).unwrap();
 
-        let (mut hub, mut rights) = (Hub::new(1), WatchRights::default());
+        let mut hub = Hub::new(1);
+        let mut rights = WatchRights::default();
         let mut streams = Vec::new();
         for number in 0..STREAMS {
             let stream = hub.open_stream();

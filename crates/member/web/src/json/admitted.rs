@@ -42,7 +42,8 @@ pub(super) async fn parse(
     kind: &MessageDescriptor,
     Text { bytes, parsed }: Text,
 ) -> Result<Bytes, Status> {
-    let (length, keys) = (bytes.len(), (bytes.len() + parsed) / BYTES_PER_KEY);
+    let length = bytes.len();
+    let keys = (bytes.len() + parsed) / BYTES_PER_KEY;
     if keys <= LONG_PARSE_KEYS {
         if keys >= PACED_KEYS {
             Box::pin(budget.pace(client, keys)).await;
@@ -60,7 +61,8 @@ pub(super) async fn parse(
     let mut permit =
         Box::pin(budget.enlarge_request(client, received, length, parsed)).await.map_err(refusal)?;
     let turn = Box::pin(budget.reserve(Resource::Reads, client, keys, 0)).await.map_err(refusal)?;
-    let (kind, reservation) = (kind.clone(), Arc::clone(reservation));
+    let kind = kind.clone();
+    let reservation = Arc::clone(reservation);
     let parse = tokio::task::spawn_blocking(move || {
         // The turn and the memory last until the work ends, even if the call is canceled.
         let _turn = turn;
@@ -104,7 +106,8 @@ impl<B: Body + Send + 'static> Admitted<B> {
     /// Wraps the body of a request whose value may have up to `limit` bytes.
     pub(super) fn new(body: B, client: Client, budget: &Budget, limit: usize) -> (Self, Reservation) {
         let length = body.size_hint().upper().map_or(limit, |length| limit.min(length as usize));
-        let (state, reservation) = (State::Short, Reservation::default());
+        let state = State::Short;
+        let reservation = Reservation::default();
         let admitted = Self {
             body: Some(body),
             budget: budget.clone(),
@@ -118,8 +121,11 @@ impl<B: Body + Send + 'static> Admitted<B> {
     }
 
     fn reserve(&mut self) -> BoxFuture<'static, Result<(Permit, Option<B>), Overloaded>> {
-        let (budget, client, length) = (self.budget.clone(), self.client.clone(), self.length);
-        let (mut body, queued) = (self.body.take(), length.min(budget.window_of(&client.connection)));
+        let budget = self.budget.clone();
+        let client = self.client.clone();
+        let length = self.length;
+        let mut body = self.body.take();
+        let queued = length.min(budget.window_of(&client.connection));
         Box::pin(async move {
             let memory = budget.reserve(Resource::Requests, &client, COPIES * length, queued);
             let permit = match <dyn Any>::downcast_mut(&mut body) {
@@ -149,9 +155,11 @@ where
         let this = self.get_mut();
         loop {
             if let State::Waiting(permit, frame) = &mut this.state {
-                let (permit, frame) = (ready!(permit.as_mut().poll(context)), frame.take());
+                let permit = ready!(permit.as_mut().poll(context));
+                let frame = frame.take();
                 this.state = State::Short;
-                let ((permit, body), connection) = (permit.map_err(refusal)?, this.client.connection.clone());
+                let (permit, body) = permit.map_err(refusal)?;
+                let connection = this.client.connection.clone();
                 this.state =
                     State::Reserved(transport::Upload::new(this.budget.clone(), connection, &permit));
                 (*this.reservation.lock(), this.body) = (permit, body);

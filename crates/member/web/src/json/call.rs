@@ -192,7 +192,8 @@ pub(super) struct JsonResponses {
 
 impl JsonResponses {
     fn empty(route: &Route, budget: &Budget, request: &Request<()>) -> Self {
-        let (kind, buffer) = (route.output, BytesMut::new());
+        let kind = route.output;
+        let buffer = BytesMut::new();
         Self {
             kind,
             converter: None,
@@ -272,9 +273,11 @@ impl JsonResponses {
         let is_scarce = self.budget.is_critical();
         let step = if is_scarce { SHORT_STEP } else { STEP };
         let length = step.min(self.source.len());
-        let (must_write, keys) = (self.gathered >= STEPS_PER_WRITE * step, length / BYTES_PER_KEY);
+        let must_write = self.gathered >= STEPS_PER_WRITE * step;
+        let keys = length / BYTES_PER_KEY;
         if self.pause.is_none() && (must_write || keys >= PACED_KEYS || self.client.connection.is_blocked()) {
-            let (budget, client) = (self.budget.clone(), self.client.clone());
+            let budget = self.budget.clone();
+            let client = self.client.clone();
             self.pause = Some(Box::pin(async move {
                 if must_write {
                     tokio::task::yield_now().await;

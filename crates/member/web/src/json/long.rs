@@ -156,7 +156,8 @@ mod tests {
         let kind = Kind::named(name);
         let expected = translate::to_json(kind, message).unwrap();
         for size in [1, 7, 1_000, message.len()] {
-            let (mut input, mut text) = (BytesMut::new(), Vec::new());
+            let mut input = BytesMut::new();
+            let mut text = Vec::new();
             let mut converter = Converter::begin(kind, message.len(), &mut text);
             let ends = message.chunks(size).map(|piece| {
                 assert!(input.len() <= LONG, "{} bytes wait", input.len());

@@ -29,7 +29,8 @@ struct StreamError<'a> {
 
 /// The response to a failed call.
 pub(super) fn whole(status: &Status) -> Response<Body> {
-    let (code, message) = (status.code() as i32, status.message());
+    let code = status.code() as i32;
+    let message = status.message();
     let text = serde_json::to_vec(&ErrorBody { error: message, code, message }).unwrap_or_default();
     let mut response = super::json(http_status(status.code()), Body::new(Full::new(Bytes::from(text))));
     if status.code() == Code::Unauthenticated {

@@ -227,11 +227,9 @@ mod tests {
 
     #[test]
     fn a_token_may_be_in_three_places() {
-        let (protocol, cookie, header) = (
-            ("sec-websocket-protocol", "Bearer, by.protocol"),
-            ("cookie", "theme=dark; token=by.cookie"),
-            ("authorization", "by.header"),
-        );
+        let protocol = ("sec-websocket-protocol", "Bearer, by.protocol");
+        let cookie = ("cookie", "theme=dark; token=by.cookie");
+        let header = ("authorization", "by.header");
         for (lines, expected) in [
             (vec![protocol, cookie, header], Some("by.cookie")),
             (vec![protocol, header], Some("by.protocol")),

@@ -106,7 +106,8 @@ impl Splitter {
             self.seen += 1;
         }
         if self.buffer.len() > self.limit {
-            let (found, limit) = (self.buffer.len(), self.limit);
+            let found = self.buffer.len();
+            let limit = self.limit;
             let words = format!("grpc: received message larger than max ({found} vs. {limit})");
             return Err(Status::resource_exhausted(words));
         }

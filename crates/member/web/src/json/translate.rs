@@ -48,7 +48,8 @@ fn from_json(kind: &MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, St
 fn wrong_field(kind: &MessageDescriptor, text: &[u8]) -> Option<String> {
     /// The longest value that is shown, in bytes.
     const SHOWN: usize = 100;
-    let (mut track, mut source) = (Track::new(), Deserializer::from_slice(text));
+    let mut track = Track::new();
+    let mut source = Deserializer::from_slice(text);
     let tracked = serde_path_to_error::Deserializer::new(&mut source, &mut track);
     DynamicMessage::deserialize_with_options(kind.clone(), tracked, &READ).err()?;
     let path = track.path();

@@ -93,7 +93,8 @@ pub(crate) fn with_running(
     let directory = tempfile::tempdir().unwrap();
     let [client, peer] =
         [(); 2].map(|()| transport::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false).unwrap());
-    let (client_address, peer_address) = (client.local_addr().unwrap(), peer.local_addr().unwrap());
+    let client_address = client.local_addr().unwrap();
+    let peer_address = peer.local_addr().unwrap();
     let mut config = config(directory.path());
     change(&mut config, peer_address);
     let handle = embed::start(embed::Config {

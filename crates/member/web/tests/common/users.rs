@@ -65,7 +65,8 @@ impl Admin {
     }
 
     pub(crate) async fn add_user(&mut self, name: &str, role: &str) {
-        let (user, password) = (name.to_owned(), format!("{name}pw"));
+        let user = name.to_owned();
+        let password = format!("{name}pw");
         let add = AuthUserAddRequest { name: user.clone(), password, ..Default::default() };
         self.auth.user_add(signed(add, &self.token)).await.unwrap();
         let grant = AuthUserGrantRoleRequest { user, role: role.to_owned() };
@@ -88,13 +89,15 @@ impl Admin {
     }
 
     pub(crate) async fn revoke(&mut self, role: &str, key: &'static str, end: &'static str) {
-        let (key, range_end) = (key.into(), end.into());
+        let key = key.into();
+        let range_end = end.into();
         let revoke = AuthRoleRevokePermissionRequest { role: role.to_owned(), key, range_end };
         self.auth.role_revoke_permission(signed(revoke, &self.token)).await.unwrap();
     }
 
     pub(crate) async fn change_password(&mut self, name: &str, password: &str) {
-        let (name, password) = (name.to_owned(), password.to_owned());
+        let name = name.to_owned();
+        let password = password.to_owned();
         let change = AuthUserChangePasswordRequest { name, password, ..Default::default() };
         self.auth.user_change_password(signed(change, &self.token)).await.unwrap();
     }

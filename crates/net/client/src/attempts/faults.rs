@@ -65,7 +65,8 @@ struct Case {
 impl Case {
     fn new(random: &mut Random) -> Case {
         use Fault::{Balanced, Frozen, Isolated, Killed, Stopped};
-        let (members, ttl) = (random.pick(&[1, 2, 3, 3, 5]), random.pick(&[5, 10, 30]));
+        let members = random.pick(&[1, 2, 3, 3, 5]);
+        let ttl = random.pick(&[5, 10, 30]);
         let zero = Instant::now();
         let begin = zero + TICK * random.below(600_u32);
         // Without another member, only a short failure can be survived.
@@ -98,7 +99,8 @@ impl Case {
 async fn member(case: Arc<Case>, at: usize, path: PathBuf) {
     let listen = async |accepts: bool| {
         let _ = std::fs::remove_file(&path);
-        let (listener, mut connections) = (UnixListener::bind(&path).unwrap(), JoinSet::new());
+        let listener = UnixListener::bind(&path).unwrap();
+        let mut connections = JoinSet::new();
         loop {
             let socket = listener.accept().await.unwrap().0;
             if accepts && !case.has(at, Fault::Stopped) {
@@ -199,7 +201,8 @@ async fn respond(
 /// Returns the number of writes with an unknown outcome.
 async fn run(seed: u64) -> u64 {
     let mut random = Random::new(seed);
-    let (case, folder) = (Arc::new(Case::new(&mut random)), tempfile::tempdir().unwrap());
+    let case = Arc::new(Case::new(&mut random));
+    let folder = tempfile::tempdir().unwrap();
     let paths = Vec::from_iter((0..case.members).map(|at| folder.path().join(at.to_string())));
     let mut tasks =
         JoinSet::from_iter((0..).zip(&paths).map(|(at, path)| member(Arc::clone(&case), at, path.clone())));
@@ -253,7 +256,8 @@ async fn run(seed: u64) -> u64 {
         }
     };
     let writes = async {
-        let (client, mut unknown) = (connect(), 0);
+        let client = connect();
+        let mut unknown = 0;
         while is_running() {
             let sent = Instant::now();
             let put = PutRequest { key: format!("{:?}", sent - case.zero).into(), ..Default::default() };

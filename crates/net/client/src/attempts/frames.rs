@@ -32,7 +32,8 @@ fn frame(kind: u8, stream: u8, words: &[u32]) -> Vec<u8> {
 /// Responds to the first request on any connection with the frame `first`, and to later requests with nothing. The connection is closed after each request.
 async fn serve(mut socket: TcpStream, first: Vec<u8>, requests: Arc<AtomicUsize>) -> io::Result<()> {
     socket.write_all(&frame(SETTINGS, 0, &[])).await?;
-    let (mut preface, mut head) = ([0; 24], [0; 9]);
+    let mut preface = [0; 24];
+    let mut head = [0; 9];
     socket.read_exact(&mut preface).await?;
     if !preface.starts_with(b"PRI") {
         return Ok(());
@@ -61,7 +62,8 @@ async fn a_write_is_repeated_only_if_the_member_has_not_processed_it() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoints = vec![listener.local_addr().unwrap().to_string()];
         let requests = Arc::new(AtomicUsize::new(0));
-        let (response, counter) = (first.clone(), Arc::clone(&requests));
+        let response = first.clone();
+        let counter = Arc::clone(&requests);
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
                 tokio::spawn(serve(socket, response.clone(), Arc::clone(&counter)));
@@ -81,7 +83,8 @@ async fn a_write_is_repeated_only_if_the_member_has_not_processed_it() {
 
 /// Responds to each message with the status `NotFound`, and sends its stream ID to `streams`. Makes the client skip all but three stream IDs of the connection.
 async fn serve_last_streams(mut socket: TcpStream, streams: mpsc::Sender<u32>) -> io::Result<()> {
-    let (mut preface, mut head) = ([0; 24], [0; 9]);
+    let mut preface = [0; 24];
+    let mut head = [0; 9];
     socket.read_exact(&mut preface).await?;
     if !preface.starts_with(b"PRI") {
         return Ok(());

@@ -101,7 +101,8 @@ impl Service {
         let service = self.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (service, tls) = (service.clone(), tls.clone());
+                let service = service.clone();
+                let tls = tls.clone();
                 tokio::spawn(async move {
                     let stream = match tls {
                         Some(tls) => match tls.accept(stream.into()).await {

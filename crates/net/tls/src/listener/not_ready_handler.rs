@@ -118,7 +118,8 @@ async fn hold(
     if let Some(due) = while_open(&mut closed, due(&socket, patient_until)).await {
         due.ok()?;
         // The handshake is the port's own, so a port that requires a certificate requires it here too.
-        let (http1, handle) = (acceptor.for_http1(), socket.share().ok()?);
+        let http1 = acceptor.for_http1();
+        let handle = socket.share().ok()?;
         let mut stream = timeout(HANDSHAKE_TIME, http1.accept(handle)).await.ok()?.ok()?;
         if let Some(due) = while_open(&mut closed, due_inside(&mut stream, &socket)).await {
             due.ok()?;

@@ -28,7 +28,8 @@ struct Certificates {
 
 impl Certificates {
     fn new() -> Certificates {
-        let (dir, authority) = (tempfile::tempdir().unwrap(), Authority::new("authority"));
+        let dir = tempfile::tempdir().unwrap();
+        let authority = Authority::new("authority");
         authority.write(&dir.path().join("ca.crt"));
         Certificates { dir, authority }
     }
@@ -271,7 +272,8 @@ async fn a_failed_renewal_is_reported_with_the_pair_that_stays_in_use() {
     for broken in ["server.key", "server.crt", "ca.crt"] {
         let certificates = Certificates::new();
         let settings = Settings { trusted_ca_file: Some(certificates.path("ca.crt")), ..certificates.open() };
-        let (client, server) = (Client::new(settings.clone()).unwrap(), server(settings.clone()));
+        let client = Client::new(settings.clone()).unwrap();
+        let server = server(settings.clone());
         let before = tls::CertificateFiles::of(&settings).expiries(0);
         // There was no handshake yet.
         let renewed = certificates.authority.issue(Subject { common_name: "renewed", ..Subject::default() });
@@ -323,7 +325,8 @@ async fn tls_1_3_uses_the_post_quantum_key_exchange() {
         [(Version::Tls13, NamedGroup::X25519MLKEM768), (Version::Tls12, NamedGroup::X25519)]
     {
         let limited = |settings| Settings { versions: Versions { min: version, max: version }, ..settings };
-        let (open, ann) = (certificates.open(), certificates.client(ANN));
+        let open = certificates.open();
+        let ann = certificates.client(ANN);
         for (serving, calling) in [(limited(open.clone()), ann.clone()), (open, limited(ann))] {
             let Stream::Tls(stream, _) = meet(&server(serving), calling, "localhost").await.through() else {
                 panic!("plain")
@@ -397,7 +400,8 @@ async fn the_zone_of_an_address_is_not_part_of_its_name() {
 async fn versions_and_cipher_suites_follow_the_settings() {
     let certificates = Certificates::new();
     let only = |version| Versions { min: version, max: version };
-    let (older, newer) = (only(Version::Tls12), only(Version::Tls13));
+    let older = only(Version::Tls12);
+    let newer = only(Version::Tls13);
     let of = |versions, suites: &[&str]| Settings {
         versions,
         ciphers: Ciphers::new(suites.iter().map(|name| (*name).to_owned()).collect()).unwrap(),
@@ -471,7 +475,8 @@ async fn connections_without_a_ca_are_encrypted() {
 async fn keys_may_have_three_formats() {
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data");
     for (name, kind) in [("rsa", "RSA PRIVATE KEY"), ("ec", "EC PRIVATE KEY"), ("p521", "EC PRIVATE KEY")] {
-        let (cert, key) = (data.join(format!("{name}.crt")), data.join(format!("{name}.key")));
+        let cert = data.join(format!("{name}.crt"));
+        let key = data.join(format!("{name}.key"));
         assert!(fs::read_to_string(&key).unwrap().contains(kind));
         let settings = Settings {
             trusted_ca_file: Some(cert.clone()),

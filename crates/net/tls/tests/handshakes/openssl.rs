@@ -187,7 +187,8 @@ async fn files_may_contain_several_blocks_in_any_order() {
 
 /// The error of a server with these files.
 fn words(cert: &Path, key: &Path) -> String {
-    let (cert_file, key_file) = (Some(cert.to_owned()), Some(key.to_owned()));
+    let cert_file = Some(cert.to_owned());
+    let key_file = Some(key.to_owned());
     Server::new(Settings { cert_file, key_file, ..Settings::default() }, &[]).unwrap_err().to_string()
 }
 

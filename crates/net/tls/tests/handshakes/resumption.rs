@@ -104,12 +104,13 @@ async fn an_expired_certificate_resumes_nothing() {
         // A machine that is too slow for one lifetime gets the next.
         let mut resumed = None;
         for seconds in [1, 4, 16, 64] {
-            let (key, mut params) =
-                (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+            let key = rcgen::KeyPair::generate().unwrap();
+            let mut params = rcgen::CertificateParams::default();
             params.not_after = (SystemTime::now() + Duration::from_secs(seconds)).into();
             let pair = Pair { cert: params.self_signed(&key).unwrap().pem(), key: key.serialize_pem() };
             replace(&trusted, pair.cert.as_bytes());
-            let (client, server) = (client(&certificates, &pair, version), server(settings.clone()));
+            let client = client(&certificates, &pair, version);
+            let server = server(settings.clone());
             if visit(&client, &server).await.is_ok()
                 && matches!(visit(&client, &server).await, Ok((Resumed, _)))
             {
@@ -130,7 +131,8 @@ async fn a_chain_that_is_too_long_for_a_ticket_has_full_handshakes() {
         let certificates = Certificates::new();
         let mut pair = certificates.authority.issue(ANN);
         pair.cert += &certificates.authority.pem().repeat(100);
-        let (ann, server) = (client(&certificates, &pair, version), server(mutual(&certificates)));
+        let ann = client(&certificates, &pair, version);
+        let server = server(mutual(&certificates));
         for _ in 0..3 {
             assert_eq!(visit(&ann, &server).await, Ok((Full, "ann".to_owned())));
         }

@@ -32,7 +32,8 @@ async fn waiting_reads_and_writes_fail_on_either_end_once_it_is_revoked() {
     let certificates = Certificates::new();
     replace(&certificates.path("crl"), &certificates.authority.revoke(&[]).0);
     let sides = |settings: Settings| (Client::new(settings.clone()).unwrap(), server(settings));
-    let (own, lost) = (sides(member(&certificates, 1)), sides(without_list(member(&certificates, 2))));
+    let own = sides(member(&certificates, 1));
+    let lost = sides(without_list(member(&certificates, 2)));
     let [outgoing, _silent] = connect(&own.0, &lost.1).await.unwrap();
     let [_silent, incoming] = connect(&lost.0, &own.1).await.unwrap();
     let [mut near, mut far] = connect(&own.0, &own.1).await.unwrap();
@@ -73,7 +74,8 @@ async fn outgoing_connections_use_the_last_good_list() {
 #[tokio::test]
 async fn only_a_list_that_is_needed_and_was_never_read_is_reported() {
     let certificates = Certificates::new();
-    let (list, settings) = (certificates.path("crl"), member(&certificates, 1));
+    let list = certificates.path("crl");
+    let settings = member(&certificates, 1);
     assert_eq!(server(Settings { trusted_ca_file: None, ..settings.clone() }).unread_list().await, None);
     let first = server(settings.clone());
     assert!(first.unread_list().await.unwrap().contains("No such file"));

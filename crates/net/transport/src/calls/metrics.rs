@@ -137,7 +137,8 @@ impl RpcMetrics {
         let methods = Method::ALL
             .iter()
             .map(|rpc| {
-                let (service, method) = (rpc.service(), rpc.name());
+                let service = rpc.service();
+                let method = rpc.name();
                 let kind = match rpc.kind() {
                     MethodKind::Unary => "unary",
                     MethodKind::ServerStream => "server_stream",
@@ -212,7 +213,9 @@ impl Call<'_> {
             return response;
         };
         method.messages.received.inc_by(method.is_server_stream().into());
-        let (method, began, observer) = (Arc::clone(method), self.began, self.observer.take());
+        let method = Arc::clone(method);
+        let began = self.began;
+        let observer = self.observer.take();
         let response = response.map(|body| Body::new(OpenCall::new(body, method, began, observer)));
         match self.deadline {
             Some(deadline) => deadline::bind(response, deadline),
@@ -222,7 +225,8 @@ impl Call<'_> {
 
     fn end(&mut self, code: Code, headers: Option<&HeaderMap>) {
         let Some(method) = self.method.take() else { return };
-        let (took, is_unary) = (self.began.elapsed(), method.is_unary());
+        let took = self.began.elapsed();
+        let is_unary = method.is_unary();
         if is_unary || method.is_server_stream() {
             method.messages.received.inc();
         }
@@ -234,7 +238,8 @@ impl Call<'_> {
         self.observer.iter().for_each(|observer| observer.ended(code, headers, took));
         let CallCounters { slow, remote, .. } = *self.counters;
         if is_unary && (took > slow || tracing::enabled!(tracing::Level::DEBUG)) {
-            let ([name, service, _], unknown) = (method.labels, Stats::UNKNOWN);
+            let [name, service, _] = method.labels;
+            let unknown = Stats::UNKNOWN;
             let stats = self.observer.as_ref().and_then(|observer| observer.stats()).unwrap_or(&unknown);
             log_call(&format!("/{service}/{name}"), took, slow, remote, stats);
         }
@@ -316,7 +321,8 @@ mod tests {
         let metrics = RpcMetrics::new(&Registry::new(), false);
         let handled = |code: Code| metrics.methods["/etcdserverpb.KV/Put"].handled[code as usize].get();
         let headers = HeaderMap::new();
-        let (counters, now) = (metrics.of("/etcdserverpb.KV/Put", &headers), Instant::now());
+        let counters = metrics.of("/etcdserverpb.KV/Put", &headers);
+        let now = Instant::now();
         let put = || counters.start(now, None);
         drop(counters.start(now, Some(now)));
         assert_eq!((handled(Code::DeadlineExceeded), handled(Code::Cancelled)), (1, 0));
@@ -379,7 +385,8 @@ mod tests {
             }
             metrics.of(path, &headers).start(Instant::now(), None).succeed();
         };
-        let (put, watch) = ("/etcdserverpb.KV/Put", "/etcdserverpb.Watch/Watch");
+        let put = "/etcdserverpb.KV/Put";
+        let watch = "/etcdserverpb.Watch/Watch";
         start(put, Some("3.7"));
         start(put, Some("3.7"));
         start(watch, Some("3.7"));

@@ -31,7 +31,8 @@ pub(super) struct Keepalive {
 impl Keepalive {
     /// None if the settings disable it.
     pub(super) fn new(pings: PingPong, settings: &Http2, connection: &Connection) -> Option<Keepalive> {
-        let (interval, timeout) = (settings.keepalive_interval, settings.keepalive_timeout);
+        let interval = settings.keepalive_interval;
+        let timeout = settings.keepalive_timeout;
         let timer = (!interval.is_zero()).then(|| Box::pin(sleep(interval)))?;
         Some(Keepalive {
             pings,

@@ -75,10 +75,13 @@ pub(crate) async fn serve(
     let mut connection = handshake.await.map_err(io::Error::other)?;
     let mut keepalive =
         connection.ping_pong().and_then(|pings| Keepalive::new(pings, &settings, &client.connection));
-    let (account, mut window) = (client.connection.clone(), CONNECTION_WINDOW);
-    let (mut closing, mut unconfirmed, mut received_at_goaway) = (pin!(closing.fuse()), None, None);
-    let (mut streams, mut requests) =
-        (Streams::new(handler, client, protocols, Arc::clone(&credit)), VecDeque::new());
+    let account = client.connection.clone();
+    let mut window = CONNECTION_WINDOW;
+    let mut closing = pin!(closing.fuse());
+    let mut unconfirmed = None;
+    let mut received_at_goaway = None;
+    let mut streams = Streams::new(handler, client, protocols, Arc::clone(&credit));
+    let mut requests = VecDeque::new();
     // Ready with false once the connection has ended, and with true if it has more to do.
     let mut turn = |context: &mut Context<'_>| {
         if closing.as_mut().poll(context).is_ready() {

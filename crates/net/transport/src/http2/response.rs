@@ -162,7 +162,8 @@ impl Sender {
     /// Begins any response. None if the stream has ended.
     pub(super) fn response(respond: &mut SendResponse<Bytes>, response: Response<Body>) -> Option<Sender> {
         let (head, body) = response.into_parts();
-        let (is_empty, is_short) = (body.is_end_stream(), body.size_hint().exact().is_some());
+        let is_empty = body.is_end_stream();
+        let is_short = body.size_hint().exact().is_some();
         let is_call = calls::is_grpc(&head.headers);
         let stream = respond.send_response(Response::from_parts(head, ()), is_empty).ok()?;
         (!is_empty).then(|| Sender {
@@ -186,7 +187,8 @@ impl Sender {
         if self.body.is_some() && self.stream.poll_reset(context)?.is_ready() {
             return Poll::Ready(Ok(()));
         }
-        let (mut frames, mut bytes) = (0, 0);
+        let mut frames = 0;
+        let mut bytes = 0;
         while frames < FRAMES_PER_TURN || bytes < BYTES_PER_TURN {
             while !self.data.is_empty() {
                 if self.send(slot, backlog, context)?.is_pending() {

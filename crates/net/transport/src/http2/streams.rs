@@ -142,13 +142,15 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
         now: Instant,
         call: impl Fn(&A, &Client, GrpcRequest) -> F,
     ) {
-        let ((parts, body), is_backlogged) = (request.into_parts(), self.backlog.is_full());
+        let (parts, body) = request.into_parts();
+        let is_backlogged = self.backlog.is_full();
         let body = RequestBody::http2(body, &parts.headers, &self.credit);
         let phase = if !calls::is_grpc(&parts.headers) || self.protocols == Protocols::Http {
             if is_backlogged {
                 return respond.send_reset(Reason::REFUSED_STREAM);
             }
-            let (is_head, request) = (parts.method == Method::HEAD, Request::from_parts(parts, body));
+            let is_head = parts.method == Method::HEAD;
+            let request = Request::from_parts(parts, body);
             let page = handler::page(self.handler.clone(), Arc::clone(&self.client), self.protocols, request);
             Phase::Page(Box::pin(async move { response::page(page.await, is_head) }))
         } else {

@@ -41,7 +41,8 @@ impl RequestHandler for Handler {
         request: GrpcRequest,
     ) -> impl Future<Output = Reply> + Send + 'static + use<> {
         let is_backlogged = request.is_backlogged;
-        let (budget, connection) = (self.0.clone(), client.connection.clone());
+        let budget = self.0.clone();
+        let connection = client.connection.clone();
         let client = admission::Client { connection, user: String::new(), class: admission::Class::Normal };
         async move {
             match request.head.parts.uri.path() {
@@ -110,7 +111,8 @@ fn call(client: &mut SendRequest<Bytes>, request: http::request::Builder) -> Res
 
 #[tokio::test(start_paused = true)]
 async fn each_call_ends_at_its_own_deadline() {
-    let ((mut client, connection), began) = (connect(&budget(), 65_535).await, Instant::now());
+    let (mut client, connection) = connect(&budget(), 65_535).await;
+    let began = Instant::now();
     tokio::spawn(connection);
     let [late, early, malformed, _never] = ["7S", "2000m", "1x", "99999999H"]
         .map(|timeout| call(&mut client, request("/").header("grpc-timeout", timeout)));

@@ -129,8 +129,9 @@ impl Lineage {
         }
         match (FenceAction::try_from(command.action), &mut self.fence) {
             (Ok(FenceAction::Raise), None) if command.members == members => {
-                let (replica, name, is_failover) =
-                    (command.replica, command.name.clone(), command.failover != 0);
+                let replica = command.replica;
+                let name = command.name.clone();
+                let is_failover = command.failover != 0;
                 self.fence =
                     Some(Fence { replica, name, successor: None, peer_urls: Vec::new(), is_failover });
             }
@@ -168,7 +169,8 @@ mod tests {
     const MEMBERS: [u64; 2] = [7, 8];
 
     fn change(action: FenceAction, number: u64, replica: u64, successor: u64) -> ChangeFence {
-        let (name, members) = (String::new(), MEMBERS.to_vec());
+        let name = String::new();
+        let members = MEMBERS.to_vec();
         ChangeFence {
             action: action.into(),
             number,
@@ -196,7 +198,8 @@ mod tests {
         ];
         let mut winners = std::collections::BTreeSet::new();
         for mut order in 0..commands.len().pow(5) {
-            let (mut lineage, mut promoted) = (Lineage::default(), None);
+            let mut lineage = Lineage::default();
+            let mut promoted = None;
             for _ in 0..5 {
                 lineage.change_fence(&commands[order % commands.len()], &MEMBERS);
                 order /= commands.len();
@@ -232,7 +235,9 @@ mod tests {
         ];
         let effect = |it: &Lineage| (it.fence_number, it.fence.as_ref().map(|it| (it.replica, it.successor)));
         for mut order in 0..commands.len().pow(5) {
-            let (mut new, mut old, mut was_fenced) = (Lineage::default(), Lineage::default(), false);
+            let mut new = Lineage::default();
+            let mut old = Lineage::default();
+            let mut was_fenced = false;
             for _ in 0..5 {
                 let command = &commands[order % commands.len()];
                 order /= commands.len();

@@ -56,7 +56,8 @@ impl Machine {
         bump: u64,
         is_copy: bool,
     ) -> Result<(), Failure> {
-        let (old, (index, term)) = (&self.cluster.lineage, self.applied());
+        let old = &self.cluster.lineage;
+        let (index, term) = self.applied();
         let succession = Succession {
             predecessor: old.incarnation,
             fence_number: old.fence_number,
@@ -114,7 +115,8 @@ impl Machine {
     pub fn succeed(&mut self, succession: &Succession) -> Result<Installed, Failure> {
         assert!(succession.fits(&self.cluster.lineage), "{succession:?} after {:?}", self.cluster.lineage);
         self.begin_incarnation(succession, None, false)?;
-        let (cluster, alarms) = (Cluster::load(&self.backend)?, Alarms::load(&self.backend)?);
+        let cluster = Cluster::load(&self.backend)?;
+        let alarms = Alarms::load(&self.backend)?;
         self.reposition(&succession.meta(), cluster, alarms, StateSum::load(&self.backend)?);
         Ok(Installed { revision: self.writer.current_revision() })
     }
@@ -128,7 +130,8 @@ impl Machine {
     ) -> Result<(), Failure> {
         self.seal();
         self.backend.flush_all()?;
-        let (old, is_continuous) = (&self.cluster, bump.is_none());
+        let old = &self.cluster;
+        let is_continuous = bump.is_none();
         let lineage = Lineage {
             incarnation: succession.incarnation,
             predecessor: succession.predecessor,

@@ -97,7 +97,8 @@ pub fn restore_received(
     ops.extend(members.iter().map(cluster::member_row));
     let voters: BTreeSet<NodeId> = members.iter().map(|member| NodeId(member.id)).collect();
     let conf_state = ConfState { voters: voters.into_iter().collect(), ..ConfState::default() };
-    let (index, term) = (Index(members.len() as u64), Term(1));
+    let index = Index(members.len() as u64);
+    let term = Term(1);
     let stored = cluster::write_conf_state(&conf_state);
     backend.seal(Seal { index: index.0, term: term.0, conf_state: Some(stored), last_request: None, ops });
     backend.flush_all()?;

@@ -141,7 +141,8 @@ impl Tenancy {
     pub fn expired(&self, has_retention: bool, revision_ago: impl Fn(Duration) -> Option<i64>) -> i64 {
         let ago = |time: Duration| if time.is_zero() { i64::MAX } else { revision_ago(time).unwrap_or(-1) };
         let lowest = self.tenants.users().chain([SHARED]).map(|user| self.stored_floor(user)).min();
-        let (lowest, highest) = (lowest.unwrap_or(-1), self.highest_floor());
+        let lowest = lowest.unwrap_or(-1);
+        let highest = self.highest_floor();
         let unused = if lowest < highest { ago(FLOOR_HOLD).clamp(lowest, highest) } else { highest };
         let retained = if has_retention { self.stored_floor(SHARED) } else { i64::MAX };
         unused.min(retained).min(ago(self.keep_history()))
@@ -244,7 +245,9 @@ impl Tenancy {
 
     /// Loads the kept history, the tenants and the floors from the table `cluster`.
     pub(crate) fn load(tables: &impl Tables) -> Result<Tenancy, Failure> {
-        let (mut tenancy, mut tenants, mut damaged) = (Tenancy::default(), Vec::new(), None);
+        let mut tenancy = Tenancy::default();
+        let mut tenants = Vec::new();
+        let mut damaged = None;
         let mut read = |name: &[u8], value: &[u8]| {
             if name == HISTORY {
                 tenancy.history = KeptHistory::decode(value).ok()?;

@@ -160,7 +160,8 @@ impl<'a> Tokens<'a> {
             "value" | "unknown" => (CompareTarget::Value, TargetUnion::Value(bytes(value))),
             other => panic!("no such target: {other}"),
         };
-        let (result, target) = (result as i32, if is_unknown { 99 } else { target as i32 });
+        let result = result as i32;
+        let target = if is_unknown { 99 } else { target as i32 };
         Compare { result, target, key, range_end, target_union: Some(union) }
     }
 }

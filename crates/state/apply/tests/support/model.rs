@@ -51,7 +51,8 @@ impl Model {
         // A rejection drops the copy.
         run.check(request, &mut Map::clone(self.map()))?;
         let response = run.txn(request);
-        let (map, changes) = (run.map, run.changes);
+        let map = run.map;
+        let changes = run.changes;
         if !changes.is_empty() {
             self.history.push(map);
         }
@@ -63,7 +64,8 @@ impl Model {
             let keys: Vec<Bytes> = self.keys_of(lease);
             let mut run = Run { model: self, map: self.map().clone(), changes: Vec::new() };
             keys.iter().for_each(|key| run.delete(key));
-            let (map, changes) = (run.map, run.changes);
+            let map = run.map;
+            let changes = run.changes;
             if !changes.is_empty() {
                 self.history.push(map);
             }

@@ -50,7 +50,8 @@ impl Rng {
     }
 
     pub fn put(&mut self) -> PutRequest {
-        let (ignore_value, ignore_lease) = (self.one_in(8), self.one_in(8));
+        let ignore_value = self.one_in(8);
+        let ignore_lease = self.one_in(8);
         PutRequest {
             key: self.key(),
             value: if ignore_value { Bytes::new() } else { self.value() },

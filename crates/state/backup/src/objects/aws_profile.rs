@@ -133,9 +133,11 @@ struct Files {
 
 impl Files {
     fn read(&self) -> Result<Settings, String> {
-        let (prefixed, plain) = (format!("profile {}", self.name), self.name.as_str());
+        let prefixed = format!("profile {}", self.name);
+        let plain = self.name.as_str();
         let in_config: &[&str] = if plain == "default" { &[plain, &prefixed] } else { &[&prefixed] };
-        let (mut found, mut searched) = (None::<Settings>, Vec::new());
+        let mut found = None::<Settings>;
+        let mut searched = Vec::new();
         for (path, headers) in [(&self.config, in_config), (&self.credentials, &[plain])] {
             let Some(path) = path else { continue };
             searched.push(path.display().to_string());
@@ -193,7 +195,8 @@ impl CredentialProvider for Files {
 
 /// The settings in the sections of an INI file that have one of these headers; none without such a section.
 fn section(text: &str, headers: &[&str]) -> Option<Settings> {
-    let (mut found, mut is_inside) = (None::<Settings>, false);
+    let mut found = None::<Settings>;
+    let mut is_inside = false;
     // A key without a value, such as `s3 =`, and its indentation. Lines that are indented further belong to it.
     let mut parent: Option<(&str, usize)> = None;
     for line in text.lines() {

@@ -271,8 +271,10 @@ impl MultipartStore for Distant {
 
 #[tokio::test(start_paused = true)]
 async fn two_parts_are_in_flight() {
-    let (store, pieces) = (Distant(Arc::default()), pieces(&["abcdefghijk"]));
-    let (objects, began) = (Objects::of(store.0.clone()), tokio::time::Instant::now());
+    let store = Distant(Arc::default());
+    let pieces = pieces(&["abcdefghijk"]);
+    let objects = Objects::of(store.0.clone());
+    let began = tokio::time::Instant::now();
     let content = Content { name: "a", size: 11, pieces, rest: Bytes::new(), received: 0, is_closed: false };
     objects.put_parts(&store, 2, content).await.unwrap();
     assert_eq!((objects.get("a").await.unwrap(), began.elapsed().as_secs()), ("abcdefghijk".into(), 3));
@@ -291,7 +293,8 @@ async fn upload_parts_have_equal_sizes_for_any_piece_sizes() {
 #[tokio::test]
 async fn the_endpoint_in_the_url_takes_precedence() {
     for variable in ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"] {
-        let (named, other) = (Server::plain().await, Server::plain().await);
+        let named = Server::plain().await;
+        let other = Server::plain().await;
         let variables = [KEYS[0], KEYS[1], (variable, other.endpoint.as_str())];
         let objects = open(&format!("s3://b?endpoint={}", named.endpoint), &variables).unwrap();
         objects.put("a", Vec::new()).await.unwrap();
@@ -303,7 +306,8 @@ async fn the_endpoint_in_the_url_takes_precedence() {
 
 #[tokio::test]
 async fn profiles_supply_keys_and_settings_in_the_order_of_the_aws_tools() {
-    let (server, home) = (Server::plain().await, tempfile::tempdir().unwrap());
+    let server = Server::plain().await;
+    let home = tempfile::tempdir().unwrap();
     let folder = home.path().join(".aws");
     std::fs::create_dir(&folder).unwrap();
     let write_keys = |team: &str| {
@@ -325,7 +329,8 @@ async fn profiles_supply_keys_and_settings_in_the_order_of_the_aws_tools() {
     // Credentials that are not found would be requested here.
     let base = [("HOME", home.path().to_str().unwrap()), ("AWS_METADATA_ENDPOINT", &server.endpoint)];
     let with = |query: &str, more: &[(&str, &str)]| open(&format!("s3://b?{query}"), &[&base, more].concat());
-    let (endpoint, team) = (format!("endpoint={}", server.endpoint), ("AWS_PROFILE", "team"));
+    let endpoint = format!("endpoint={}", server.endpoint);
+    let team = ("AWS_PROFILE", "team");
     for (query, variables, key, region) in [
         (endpoint.as_str(), &[][..], "usual", "us-east-1"),
         ("", &[], "usual", "us-east-1"),
@@ -368,7 +373,9 @@ async fn profiles_supply_keys_and_settings_in_the_order_of_the_aws_tools() {
 
 #[tokio::test]
 async fn container_credentials_take_precedence_with_any_token_kind() {
-    let (bucket, issuer, machine) = (Server::plain().await, Server::plain().await, Server::plain().await);
+    let bucket = Server::plain().await;
+    let issuer = Server::plain().await;
+    let machine = Server::plain().await;
     let issue = |key: &str, minutes: i64| {
         let expires = (chrono::Utc::now() + chrono::TimeDelta::minutes(minutes)).to_rfc3339();
         let body = format!(
@@ -377,7 +384,8 @@ async fn container_credentials_take_precedence_with_any_token_kind() {
         issuer.state.lock().objects.insert("/role".to_owned(), body.into());
     };
     let home = tempfile::tempdir().unwrap();
-    let (token_file, profile_file) = (home.path().join("token"), home.path().join("credentials"));
+    let token_file = home.path().join("token");
+    let profile_file = home.path().join("credentials");
     std::fs::write(&token_file, "from-file\r\n").unwrap();
     std::fs::write(&profile_file, "[default]\naws_access_key_id=profile\naws_secret_access_key=s\n").unwrap();
     let url = format!("{}/role", issuer.endpoint);
@@ -394,7 +402,8 @@ async fn container_credentials_take_precedence_with_any_token_kind() {
     let file = ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", token_file.to_str().unwrap());
     issue("container", 60);
     for (variables, token) in [(&[][..], ""), (&[text], "from-variable"), (&[text, file], "from-file")] {
-        let (objects, before) = (with(variables).unwrap(), issuer.seen().len());
+        let objects = with(variables).unwrap();
+        let before = issuer.seen().len();
         assert_signs(&objects, "container").await;
         assert_signs(&objects, "container").await;
         assert_eq!((issuer.last().header("authorization"), issuer.seen().len()), (token, before + 1));
@@ -436,7 +445,8 @@ async fn line_breaks_in_a_value_are_ignored() {
 /// Members of 0.7.0 have started with each of these.
 #[tokio::test]
 async fn a_setting_without_effect_gets_a_warning_and_the_bucket_works() {
-    let (server, dir) = (Server::plain().await, tempfile::tempdir().unwrap());
+    let server = Server::plain().await;
+    let dir = tempfile::tempdir().unwrap();
     let config = dir.path().join("config");
     std::fs::write(
         &config,
@@ -493,13 +503,15 @@ async fn a_download_is_resumed_while_it_makes_progress() {
             open(&format!("s3://b?endpoint=http://{}", listener.local_addr().unwrap()), &KEYS).unwrap();
         tokio::spawn(async move {
             while let Ok((mut socket, _)) = listener.accept().await {
-                let (mut lines, mut from) = (BufReader::new(&mut socket).lines(), 0);
+                let mut lines = BufReader::new(&mut socket).lines();
+                let mut from = 0;
                 while let Some(line) = lines.next_line().await.unwrap().filter(|line| !line.is_empty()) {
                     if let Some(range) = line.strip_prefix("range: bytes=") {
                         from = range.split('-').next().unwrap().parse().unwrap();
                     }
                 }
-                let (rest, status) = (&OBJECT[from..], if from == 0 { 200 } else { 206 });
+                let rest = &OBJECT[from..];
+                let status = if from == 0 { 200 } else { 206 };
                 let tag = if is_replaced { from } else { 0 };
                 let response = format!(
                     "HTTP/1.1 {status} OK\r\netag: \"{tag}\"\r\ncontent-length: {}\r\ncontent-range: bytes {from}-25/26\r\n\r\n{}",

@@ -26,7 +26,8 @@ struct Scene {
 impl Scene {
     async fn after(seconds: u64, plan: &Plan) -> Scene {
         let bucket = Bucket::new();
-        let (archive, cluster) = (bucket.archive(Keys::default()), Cluster::new(seconds, 0, bucket.began));
+        let archive = bucket.archive(Keys::default());
+        let cluster = Cluster::new(seconds, 0, bucket.began);
         let process = cluster.start(0, &archive, plan);
         cluster.write_for(seconds).await;
         wait(45).await;
@@ -158,7 +159,9 @@ fn a_time_in_a_gap_is_refused() {
 fn a_wrong_clock_or_absent_leader_affects_only_its_own_times() {
     simulate(async || {
         let scene = Scene::after(60, &plan()).await;
-        let (cluster, mut unknown, mut known) = (&scene.cluster, Vec::new(), Vec::new());
+        let cluster = &scene.cluster;
+        let mut unknown = Vec::new();
+        let mut known = Vec::new();
         for offset in [-1_000_000_000, 3_000_000_000] {
             cluster.set_clock(0, offset);
             unknown.push(cluster.time() + 15);
@@ -297,7 +300,8 @@ fn a_replaced_timeline_stays_restorable_until_it_expires() {
 fn a_forced_new_cluster_begins_a_timeline_that_names_its_parent() {
     simulate(async || {
         let Scene { archive, cluster, .. } = Scene::after(60, &plan()).await;
-        let (branch, mut member) = (cluster.index(), cluster.member(1));
+        let branch = cluster.index();
+        let mut member = cluster.member(1);
         member.beginning.is_forced = true;
         cluster.elect(1);
         let _process = cluster.start_as(member, &archive, &plan());
@@ -709,7 +713,9 @@ fn a_marker_that_arrives_after_its_manifest_was_deleted_reports_no_loss() {
 async fn write_as_first_release(bucket: &Bucket, manifest: &Manifest, history: u32) {
     let manifest = Manifest { history, after: Default::default(), ..manifest.clone() };
     let bytes = serde_json::to_vec(&manifest).unwrap();
-    let (full, last, sum) = (manifest.full.index, manifest.end().index, crate::manifest::digest(&bytes));
+    let full = manifest.full.index;
+    let last = manifest.end().index;
+    let sum = crate::manifest::digest(&bytes);
     bucket
         .put(&format!("manifest/{history:04}-{full:020}-{last:020}-0000000001-{}.json", &sum[..16]), bytes)
         .await;

@@ -23,8 +23,10 @@ struct Scene {
 impl Scene {
     fn new(schedule: &str, retention: &str) -> Scene {
         let bucket = Bucket::new();
-        let (archive, cluster) = (bucket.archive(Keys::default()), Cluster::new(1, 0, bucket.began));
-        let (schedule, retention) = (schedule.parse().unwrap(), Some(retention.parse().unwrap()));
+        let archive = bucket.archive(Keys::default());
+        let cluster = Cluster::new(1, 0, bucket.began);
+        let schedule = schedule.parse().unwrap();
+        let retention = Some(retention.parse().unwrap());
         let plan = Plan { schedule, retention, increment_bytes: 10 << 20, ..plan() };
         let start = |id| {
             let mut member = cluster.member(id);
@@ -319,7 +321,8 @@ fn a_predecessor_with_another_id_needs_the_first_backup_as_evidence() {
         (0..100).for_each(|_| scene.cluster.write());
         scene.busy(2).await;
         scene.processes.clear();
-        let (root, new) = (Objects::of(scene.bucket.store.clone()), Cluster::new(5, 1, scene.bucket.began));
+        let root = Objects::of(scene.bucket.store.clone());
+        let new = Cluster::new(5, 1, scene.bucket.began);
         scene.idle(5).await;
         let process = new.start(0, &Archive::of(&root, CLUSTER + 1, Keys::default()), &scene.plan);
         for (seconds, warns) in [(30, true), (300, false)] {

@@ -16,7 +16,9 @@ use crate::{Archive, Choice, Error, Keys, Objects, Parent, Until};
 async fn outcomes(history: &str) -> [String; 3] {
     let bucket = Bucket::new();
     let store = store(Objects::of(bucket.store.clone()));
-    let (mut running, mut timelines, mut id) = (Vec::<Process>::new(), Vec::new(), 0);
+    let mut running = Vec::<Process>::new();
+    let mut timelines = Vec::new();
+    let mut id = 0;
     for (number, word) in history.split(' ').enumerate() {
         running.retain(|_| word.contains('b'));
         let cluster = Cluster::new(1, number as u8, bucket.began);
@@ -91,7 +93,8 @@ fn a_machine_that_cannot_write_waits_for_the_next_manifest_of_an_idle_leader() {
         sleep(Duration::from_secs(150)).await;
         let read_only = Arc::new(bucket.store.client(|| std::future::ready(false)));
         read_only.capacity.store(1, Relaxed);
-        let (store, machine) = (store(Objects::of(read_only.clone())), Machine::default());
+        let store = store(Objects::of(read_only.clone()));
+        let machine = Machine::default();
         assert!(store.unattended(&machine).await.is_err_and(|why| why.to_string().contains("is running")));
         drop(process);
         assert!(store.unattended(&machine).await.unwrap().is_some());

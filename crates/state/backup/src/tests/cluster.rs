@@ -323,7 +323,8 @@ impl Cluster {
             || Bytes::from(vec![0xfd + dice.below(3) as u8; if dice.below(40) == 0 { 5_000 } else { 8 }]);
         let put = |lease| PutRequest { key: key(), value: value(), lease, ..PutRequest::default() };
         let delete = || DeleteRangeRequest { key: key(), ..DeleteRangeRequest::default() };
-        let (lease, mut request) = (dice.below(4) as i64 + 1, InternalRaftRequest::default());
+        let lease = dice.below(4) as i64 + 1;
+        let mut request = InternalRaftRequest::default();
         match dice.below(30) {
             0 => {
                 request.compaction =
@@ -334,7 +335,8 @@ impl Cluster {
             4..8 => request.put = Some(put(lease)),
             8..11 => request.delete_range = Some(delete()),
             11..18 => {
-                let (target, target_union) = (CompareTarget::Value.into(), Some(TargetUnion::Value(value())));
+                let target = CompareTarget::Value.into();
+                let target_union = Some(TargetUnion::Value(value()));
                 let compare = vec![Compare { key: key(), target, target_union, ..Compare::default() }];
                 let success = vec![RequestOp { request: Some(Request::RequestPut(put(0))) }];
                 let failure = vec![RequestOp { request: Some(Request::RequestDeleteRange(delete())) }];
@@ -347,7 +349,8 @@ impl Cluster {
 
     /// Commits a random request that raises no revision: about users, roles, leases, alarms or a compaction. Many are rejected.
     pub(super) fn administer(&self) {
-        let (dice, mut request) = (&self.dice, InternalRaftRequest::default());
+        let dice = &self.dice;
+        let mut request = InternalRaftRequest::default();
         let name = (*dice.pick(&["root", "root", "ann"]).unwrap()).to_owned();
         let hashed_password = ["b25l", "dHdv"][dice.below(2) as usize].to_owned();
         let revision = self.last().revision - dice.below(3) as i64;
@@ -399,7 +402,8 @@ impl Cluster {
     }
 
     pub(super) fn propose(&self, data: Vec<u8>) {
-        let (index, term) = (Index(self.index() + 1), Term(self.inner.lock().term));
+        let index = Index(self.index() + 1);
+        let term = Term(self.inner.lock().term);
         self.append(Entry { term, index, kind: EntryKind::Normal, data: data.into() });
     }
 
@@ -459,7 +463,9 @@ impl Cluster {
 
     pub(super) fn start_as(&self, source: Member, archive: &Archive, plan: &Plan) -> Process {
         let control = Arc::new(Control::default());
-        let (archive, plan, shared) = (archive.clone(), plan.clone(), Arc::clone(&control));
+        let archive = archive.clone();
+        let plan = plan.clone();
+        let shared = Arc::clone(&control);
         Process {
             task: tokio::task::spawn_local(
                 async move { crate::run(&source, &archive, &plan, &shared).await },
@@ -645,7 +651,8 @@ impl Source for Member {
             return Err(Error::local("the state cannot be read"));
         }
         let taken = snapshot::take(&self.cluster.backend).unwrap();
-        let (meta, revision) = (taken.meta().clone(), taken.revision().unwrap());
+        let meta = taken.meta().clone();
+        let revision = taken.revision().unwrap();
         let mut body = taken.write_to(Cursor::new(Vec::new())).unwrap();
         bolt::digest::append(&mut body).unwrap();
         let body = Bytes::from(body.into_inner());

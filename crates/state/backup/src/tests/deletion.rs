@@ -22,7 +22,8 @@ async fn back_up(cluster: &Cluster, process: &Process) {
 /// Four full backups with increments between and after them.
 async fn history(key: Option<u8>) -> (Bucket, Arc<Cluster>, Vec<Manifest>) {
     let bucket = Bucket::new();
-    let (archive, cluster) = (bucket.archive(keys(key)), Cluster::new(1, 0, bucket.began));
+    let archive = bucket.archive(keys(key));
+    let cluster = Cluster::new(1, 0, bucket.began);
     let process = cluster.start(0, &archive, &Plan { schedule: Schedule::Every(86_400), ..plan() });
     for _ in 0..3 {
         back_up(&cluster, &process).await;
@@ -47,7 +48,8 @@ async fn restorable(archive: &Archive, manifests: &[Manifest]) -> BTreeSet<usize
 fn a_retention_that_cannot_delete_is_a_problem_until_it_can() {
     simulate(async || {
         let bucket = Bucket::new();
-        let (archive, cluster) = (bucket.archive(keys(None)), Cluster::new(1, 0, bucket.began));
+        let archive = bucket.archive(keys(None));
+        let cluster = Cluster::new(1, 0, bucket.began);
         let plan = Plan { schedule: Schedule::Every(86_400), retention: "1".parse().ok(), ..plan() };
         bucket.store.refuses_deletes.store(true, Ordering::Relaxed);
         let process = cluster.start(0, &archive, &plan);
@@ -68,7 +70,8 @@ fn a_retention_that_cannot_delete_is_a_problem_until_it_can() {
 fn the_reported_range_begins_with_the_oldest_backup_that_is_kept() {
     simulate(async || {
         let bucket = Bucket::new();
-        let (archive, cluster) = (bucket.archive(keys(None)), Cluster::new(1, 0, bucket.began));
+        let archive = bucket.archive(keys(None));
+        let cluster = Cluster::new(1, 0, bucket.began);
         let plan = Plan { schedule: Schedule::Every(86_400), retention: "2".parse().ok(), ..plan() };
         let process = cluster.start(0, &archive, &plan);
         let mut beginnings = BTreeSet::new();
@@ -103,7 +106,8 @@ fn pruning_keeps_the_backup_that_replaces_a_damaged_one() {
             for &at in damaged {
                 bucket.damage(&manifests[at].full.name, Damage::Flip).await;
             }
-            let (pruner, reader) = (bucket.archive(Keys::default()), bucket.archive(keys(key)));
+            let pruner = bucket.archive(Keys::default());
+            let reader = bucket.archive(keys(key));
             let retention = retention.parse().unwrap();
             let surplus = Surplus::of(&pruner, None, retention).await.unwrap();
             assert_eq!(surplus.damage.len(), damaged.len());
@@ -150,7 +154,8 @@ fn a_clock_that_jumps_expires_nothing() {
     for offset in [31_000_000, 200_000, -31_000_000] {
         simulate(async || {
             let bucket = Bucket::new();
-            let (archive, cluster) = (bucket.archive(Keys::default()), Cluster::new(1, 0, bucket.began));
+            let archive = bucket.archive(Keys::default());
+            let cluster = Cluster::new(1, 0, bucket.began);
             let plan =
                 Plan { schedule: Schedule::Every(86_400), retention: "all=300s".parse().ok(), ..plan() };
             let process = cluster.start(0, &archive, &plan);
@@ -199,7 +204,8 @@ fn verify_names_each_missing_object_that_the_retention_keeps() {
     for (retention, first) in [("9", 0), ("4", 1), ("1", 4)] {
         simulate(async || {
             let bucket = Bucket::new();
-            let (archive, cluster) = (bucket.archive(keys(None)), Cluster::new(1, 0, bucket.began));
+            let archive = bucket.archive(keys(None));
+            let cluster = Cluster::new(1, 0, bucket.began);
             let plan =
                 Plan { schedule: Schedule::Every(86_400), retention: retention.parse().ok(), ..plan() };
             let process = cluster.start(0, &archive, &plan);

@@ -37,13 +37,16 @@ async fn run_cluster(
 
 fn run(seed: u64) {
     simulate(async || {
-        let (dice, bucket) = (Dice::new(seed), Bucket::new());
-        let (archive, store) = (bucket.archive(Keys::default()), store(Objects::of(bucket.store.clone())));
+        let dice = Dice::new(seed);
+        let bucket = Bucket::new();
+        let archive = bucket.archive(Keys::default());
+        let store = store(Objects::of(bucket.store.clone()));
         // The last timeline with its lagging disk, and the timelines that no operator has given up.
-        let (mut last, mut protected_timelines) = (None::<(Id, Arc<Cluster>)>, BTreeSet::new());
+        let mut last = None::<(Id, Arc<Cluster>)>;
+        let mut protected_timelines = BTreeSet::new();
         for number in 0..5 {
-            let (mut cluster, mut beginning) =
-                (Cluster::new(seed, number, bucket.began), DataOrigin::default());
+            let mut cluster = Cluster::new(seed, number, bucket.began);
+            let mut beginning = DataOrigin::default();
             let act = *dice.pick(&["empty", "empty", "allowed", "restore", "force"]).unwrap();
             let mut parent = None;
             match (act, last.take()) {
@@ -113,7 +116,8 @@ fn backups_with_another_id_are_a_clusters_own_only_if_they_name_one_of_its_machi
         |name: &str, host| Member { name: name.to_owned(), peer_urls: vec![format!("http://{host}:2380")] };
     simulate(async || {
         let bucket = Bucket::new();
-        let (cluster, archive) = (Cluster::new(1, 0, bucket.began), bucket.archive(Keys::default()));
+        let cluster = Cluster::new(1, 0, bucket.began);
+        let archive = bucket.archive(Keys::default());
         let store =
             crate::Store { root: archive.root.clone(), keys: Keys::default(), cluster: None, report: |_| {} };
         let mut source = cluster.member(0);

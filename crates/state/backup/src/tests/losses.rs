@@ -146,7 +146,8 @@ impl World {
             self.cluster().write();
         }
         let (link, store) = self.connect();
-        let (mut process, mut replacement) = (self.start(&store), None);
+        let mut process = self.start(&store);
+        let mut replacement = None;
         if is_visited {
             let machine = self.start_beside(&link).await;
             if machine.replaces(&member(self.place)) {
@@ -177,7 +178,8 @@ impl World {
 
     /// Starts an empty machine beside the running cluster, which shows itself at its peer URL, in the store, or in both.
     async fn start_beside(&self, link: &Link) -> Machine {
-        let (dice, (name, url)) = (&self.dice, self.place);
+        let dice = &self.dice;
+        let (name, url) = self.place;
         let machine =
             Machine { place: *dice.pick(&[(name, 99), (99, 99), (99, 99)]).unwrap(), ..Machine::default() };
         self.cluster().fails_fulls.store(dice.below(3) == 0, Relaxed);
@@ -237,7 +239,8 @@ fn number(timeline: crate::Id) -> u8 {
 /// Of any [`STEPS`] seeds in a row, one loses the first two clusters and the first restores at each step.
 fn run(seed: u64) {
     simulate(async || {
-        let (dice, bucket) = (Dice::new(seed), Bucket::new());
+        let dice = Dice::new(seed);
+        let bucket = Bucket::new();
         let mut world =
             World { seed, dice, bucket, clusters: Vec::new(), id: CLUSTER, place: (0, 0), parent: None };
         for life in 0..5 {

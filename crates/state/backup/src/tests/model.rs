@@ -90,7 +90,8 @@ impl World {
 
     /// Restarts the leader. It writes its last increment without a quorum, while its successor begins.
     async fn stop_leader(&self) {
-        let (cluster, leader) = (&self.production, self.production.leader());
+        let cluster = &self.production;
+        let leader = self.production.leader();
         cluster.write();
         cluster.pause(leader, true);
         cluster.elect((leader + 1) % 3);
@@ -110,11 +111,13 @@ impl World {
     }
 
     async fn cause_faults(&self) {
-        let (cluster, dice) = (&self.production, &self.dice);
+        let cluster = &self.production;
+        let dice = &self.dice;
         let other_at = cluster.time() + 300 + dice.below(600) as i64;
         loop {
             sleep(Duration::from_secs(10 + dice.below(50))).await;
-            let (leader, member) = (cluster.leader(), dice.below(3) as usize);
+            let leader = cluster.leader();
+            let member = dice.below(3) as usize;
             match dice.below(19) {
                 16.. => self.stop_follower().await,
                 0..3 => cluster.elect(member),
@@ -224,7 +227,8 @@ impl World {
                 return Ok(false);
             };
             let shared = open_snapshot(&file);
-            let (state, digest) = (State::of(&shared), crate::state_digest(&shared).unwrap());
+            let state = State::of(&shared);
+            let digest = crate::state_digest(&shared).unwrap();
             let known = self.digests.borrow_mut().insert(digest, state.clone());
             ensure!(
                 known.is_none_or(|known| known == state),
@@ -241,7 +245,8 @@ impl World {
             let cluster = self.whose(&found, |truth| has_pairs(truth, &range, &pairs))?;
             (found, cluster)
         };
-        let (index, revision) = (found.moment.index, found.moment.revision);
+        let index = found.moment.index;
+        let revision = found.moment.revision;
         match until {
             Until::Revision(wanted) => {
                 ensure!(revision == wanted, "{until:?} gave revision {revision}");
@@ -328,7 +333,8 @@ impl World {
     }
 
     async fn check_listing(&self) -> Checked {
-        let (archive, range) = (self.oracle(), KeyRange::all());
+        let archive = self.oracle();
+        let range = KeyRange::all();
         let catalog = Catalog::load(&archive).await.unwrap();
         ensure!(catalog.broken.is_empty(), "without damage: {:?}", catalog.broken);
         for timeline in catalog.timelines() {
@@ -449,7 +455,8 @@ fn run(seed: u64) -> Result<(u32, u32), String> {
 
 #[test]
 fn the_three_properties_hold_under_concurrent_faults() {
-    let (mut served, mut refused) = (0, 0);
+    let mut served = 0;
+    let mut refused = 0;
     let sample = seeds::Sample::of(0..8);
     // These seeds have found bugs.
     let known = [38, 106, 134, 152].into_iter().filter(|_| !sample.is_replay);

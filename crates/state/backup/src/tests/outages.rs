@@ -107,7 +107,8 @@ impl Run {
 
     /// The location as a member sees it.
     fn archive(&self) -> Archive {
-        let (is_slow, is_refusing) = (Arc::clone(&self.is_slow), Arc::clone(&self.is_refusing));
+        let is_slow = Arc::clone(&self.is_slow);
+        let is_refusing = Arc::clone(&self.is_refusing);
         let client = Arc::new(self.bucket.store.client(move || {
             let delay = Duration::from_millis(if is_slow.load(Relaxed) { 40 } else { 0 });
             let is_refused = is_refusing.load(Relaxed);
@@ -194,8 +195,8 @@ impl Run {
     }
 
     async fn take(&mut self, step: Step) -> Checked {
-        let (leader, other) =
-            (self.cluster.leader(), (self.cluster.leader() + 1 + self.dice.below(2) as usize) % 3);
+        let leader = self.cluster.leader();
+        let other = (self.cluster.leader() + 1 + self.dice.below(2) as usize) % 3;
         match step {
             Step::Become(location) => self.set_location(location),
             Step::Blink => {

@@ -41,8 +41,10 @@ async fn assert_restores(archive: &Archive, cluster: &Cluster) {
 /// The first leader has both flags. Then members restart with and without them, leaders change, and timelines begin.
 async fn forget_flags(seed: u64) -> Result<(), String> {
     const RETENTION: &str = "newest=3,all=90d";
-    let (bucket, dice) = (Bucket::new(), Dice::new(seed));
-    let (reader, mut cluster) = (bucket.archive(keys([1])), Cluster::new(seed, 0, bucket.began));
+    let bucket = Bucket::new();
+    let dice = Dice::new(seed);
+    let reader = bucket.archive(keys([1]));
+    let mut cluster = Cluster::new(seed, 0, bucket.began);
     let start = |cluster: &Arc<Cluster>, id, has_key: bool, has_retention: bool| {
         let mut member = cluster.member(id);
         member.beginning.is_forced = dice.below(8) == 0;
@@ -97,7 +99,8 @@ fn a_missing_flag_never_lowers_the_protection() {
 fn a_leader_without_the_key_names_the_flag_and_its_successor_leaves_no_gap() {
     simulate(async || {
         let bucket = Bucket::new();
-        let (archive, cluster) = (bucket.archive(keys([1])), Cluster::new(1, 0, bucket.began));
+        let archive = bucket.archive(keys([1]));
+        let cluster = Cluster::new(1, 0, bucket.began);
         let holder = cluster.start(0, &archive, &plan());
         let bare = cluster.start(1, &bucket.archive(keys(None)), &plan());
         holder.control.back_up().await.unwrap();
@@ -127,9 +130,11 @@ fn a_leader_without_the_key_names_the_flag_and_its_successor_leaves_no_gap() {
 fn key_file_none_ends_encryption_even_without_the_key() {
     simulate(async || {
         let bucket = Bucket::new();
-        let (plain, cluster) = (bucket.archive(keys(None)), Cluster::new(1, 0, bucket.began));
+        let plain = bucket.archive(keys(None));
+        let cluster = Cluster::new(1, 0, bucket.began);
         for keys in [keys([1]), Keys::read("none").unwrap(), keys(None)] {
-            let (archive, began) = (bucket.archive(keys), cluster.index());
+            let archive = bucket.archive(keys);
+            let began = cluster.index();
             (0..3).for_each(|member| cluster.record_flags(member, &archive, &plan()));
             let process = cluster.start(0, &archive, &plan());
             cluster.elect(0);
@@ -146,7 +151,8 @@ fn key_file_none_ends_encryption_even_without_the_key() {
 fn key_file_none_on_one_member_does_not_end_encryption() {
     simulate(async || {
         let bucket = Bucket::new();
-        let (archive, cluster) = (bucket.archive(keys([1])), Cluster::new(1, 0, bucket.began));
+        let archive = bucket.archive(keys([1]));
+        let cluster = Cluster::new(1, 0, bucket.began);
         let holder = cluster.start(0, &archive, &plan());
         holder.control.back_up().await.unwrap();
         let stale = bucket.archive(Keys::read("none").unwrap());
@@ -182,7 +188,8 @@ fn a_restored_cluster_inherits_protection_and_an_unrelated_one_does_not() {
     const OF_SNAPSHOT: u8 = 4;
     simulate(async || {
         let bucket = Bucket::new();
-        let (archive, cluster) = (bucket.archive(keys([1])), Cluster::new(1, 0, bucket.began));
+        let archive = bucket.archive(keys([1]));
+        let cluster = Cluster::new(1, 0, bucket.began);
         let process = cluster.start(0, &archive, &keeping(Some("all=90d")));
         process.control.back_up().await.unwrap();
         let parent = Parent { timeline: process.control.status().timeline.unwrap(), index: 1, revision: 1 };
@@ -208,7 +215,8 @@ fn the_first_leader_inherits_from_the_other_voters() {
     for (has_key_file, retention) in [(true, None), (false, "all=90d".parse().ok())] {
         simulate(async || {
             let bucket = Bucket::new();
-            let (archive, cluster) = (bucket.archive(keys(None)), Cluster::new(1, 0, bucket.began));
+            let archive = bucket.archive(keys(None));
+            let cluster = Cluster::new(1, 0, bucket.began);
             let of_other = bucket.archive(keys(has_key_file.then_some(1)));
             cluster.record_flags(2, &of_other, &Plan { retention, ..plan() });
             let written = cluster.start(0, &archive, &keeping(None)).control.back_up().await;
@@ -222,7 +230,8 @@ fn the_first_leader_inherits_from_the_other_voters() {
 fn a_leader_without_a_key_stops_writing_once_another_member_starts_with_one() {
     simulate(async || {
         let bucket = Bucket::new();
-        let (archive, cluster) = (bucket.archive(keys(None)), Cluster::new(1, 0, bucket.began));
+        let archive = bucket.archive(keys(None));
+        let cluster = Cluster::new(1, 0, bucket.began);
         let leader = cluster.start(0, &archive, &plan());
         leader.control.back_up().await.unwrap();
         let before = clear_text(&archive).await;
@@ -237,7 +246,8 @@ fn a_leader_without_a_key_stops_writing_once_another_member_starts_with_one() {
 /// Returns whether a promoted cluster without flags has written backups at another URL, and its retention once it has a key.
 fn promote_to_another_url(is_copy: bool) -> (bool, Option<Retention>) {
     simulate(async || {
-        let (bucket, other) = (Bucket::new(), Bucket::new());
+        let bucket = Bucket::new();
+        let other = Bucket::new();
         other.store.rename("other");
         let cluster = Cluster::new(1, 0, bucket.began);
         cluster
@@ -266,7 +276,8 @@ fn the_encryption_and_the_retention_travel_with_the_data_to_another_url() {
 fn an_explicit_retention_applies_and_is_inherited_exactly() {
     simulate(async || {
         let bucket = Bucket::new();
-        let (archive, cluster) = (bucket.archive(keys(None)), Cluster::new(1, 0, bucket.began));
+        let archive = bucket.archive(keys(None));
+        let cluster = Cluster::new(1, 0, bucket.began);
         for (retention, kept) in [(Some("4"), 4), (None, 4), (Some("2"), 2), (None, 2)] {
             let process: Process = cluster.start(0, &archive, &keeping(retention));
             cluster.elect(0);

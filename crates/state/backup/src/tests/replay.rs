@@ -75,7 +75,8 @@ fn a_replay_removes_compacted_versions_as_it_goes() {
         for (room, overwrites, most) in
             [(Budget::Shared(&|_| Ok(())), 12, 2 << 20), (Budget::Unlimited, 90, 18 << 20)]
         {
-            let ((archive, route, expected), dir) = (backed_up(overwrites).await, scratch());
+            let (archive, route, expected) = backed_up(overwrites).await;
+            let dir = scratch();
             let progress = &mut |_: &str, _, _| {};
             let replay = crate::replay::Replay::download(&archive, &route.full, dir.path(), room, progress);
             let mut replay = replay.await.unwrap();
@@ -138,7 +139,8 @@ fn increments_share_a_round_trip_as_far_as_they_fit() {
 /// A write whose effect depends on other keys in one of the possible ways.
 fn any_write(random: &mut Random, depth: usize) -> Request {
     let (number, name) = (random.below(60), |number| Bytes::from(format!("{number:02}")));
-    let (key, range_end) = (name(number), if random.below(3) == 0 { name(number + 2) } else { Bytes::new() });
+    let key = name(number);
+    let range_end = if random.below(3) == 0 { name(number + 2) } else { Bytes::new() };
     let put = PutRequest { key: key.clone(), ..PutRequest::default() };
     let value = Bytes::from(vec![1; 1 + 600 * random.below(2)]);
     match random.below(5 + 2 * depth) {
@@ -163,8 +165,10 @@ fn any_write(random: &mut Random, depth: usize) -> Request {
 
 /// Backs up random writes, of which so many follow the full backup.
 async fn backed_up_at_random(seed: u64, later: usize) -> (Archive, State) {
-    let (bucket, mut random) = (Bucket::new(), Random::new(seed));
-    let (archive, cluster) = (bucket.archive(keys(None)), Cluster::new(seed, 0, bucket.began));
+    let bucket = Bucket::new();
+    let mut random = Random::new(seed);
+    let archive = bucket.archive(keys(None));
+    let cluster = Cluster::new(seed, 0, bucket.began);
     let mut write = |_| {
         let mut request = InternalRaftRequest::default();
         match any_write(&mut random, 2) {
@@ -207,8 +211,10 @@ fn get_keeps_every_key_on_which_an_entry_depends() {
 fn a_rebuilt_store_gives_the_same_member_as_a_saved_snapshot() {
     for (later, compresses, bump) in [(0, false, Some(9)), (20, true, Some(9)), (30, false, None)] {
         simulate(async || {
-            let ((archive, _), dir) = (backed_up_at_random(later as u64, later).await, scratch());
-            let (wanted, path) = (Until::Newest.into(), |name| dir.path().join(name));
+            let (archive, _) = backed_up_at_random(later as u64, later).await;
+            let dir = scratch();
+            let wanted = Until::Newest.into();
+            let path = |name| dir.path().join(name);
             let options = backend::Options { compresses, ..backend::Options::sequential() };
             let [one, other] =
                 ["one", "other"].map(|name| Backend::open(Storage::File(path(name)), options).unwrap());

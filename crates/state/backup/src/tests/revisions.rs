@@ -16,7 +16,8 @@ use crate::{Archive, Catalog, Error, Plan, RestorePoint, Schedule, Until};
 
 /// Runs a history with full backups at random entries. Returns the first entry that is backed up.
 async fn history(seed: u64, bucket: &Bucket) -> (Arc<Cluster>, u64) {
-    let (cluster, dice) = (Cluster::new(seed, 0, bucket.began), Dice::new(!seed));
+    let cluster = Cluster::new(seed, 0, bucket.began);
+    let dice = Dice::new(!seed);
     let plan = Plan { schedule: Schedule::Every(86_400), ..plan() };
     let process = cluster.start(0, &bucket.archive(keys(None)), &plan);
     let first = process.control.back_up().await.unwrap().index;
@@ -42,7 +43,8 @@ async fn save(archive: &Archive, until: Until) -> Result<(RestorePoint, State), 
 
 /// The state of a new member, both with the index of the replay and with one that is read from its store.
 async fn rebuild(archive: &Archive, until: Until) -> (RestorePoint, [State; 2]) {
-    let (work, options) = (scratch(), backend::Options::sequential());
+    let work = scratch();
+    let options = backend::Options::sequential();
     let file = work.path().join("rebuilt");
     let progress = &mut |_: &str, _, _| {};
     let (found, rebuilt) =
@@ -62,14 +64,17 @@ async fn rebuild(archive: &Archive, until: Until) -> (RestorePoint, [State; 2]) 
 
 #[test]
 fn a_revision_selects_its_last_state_and_names_the_earlier_ones() {
-    let (sample, mut changed) = (Sample::of(0..8), 0);
+    let sample = Sample::of(0..8);
+    let mut changed = 0;
     for seed in sample.seeds.clone() {
         simulate(async || {
             let bucket = Bucket::new();
-            let (archive, (cluster, oldest)) = (bucket.archive(keys(None)), history(seed, &bucket).await);
+            let archive = bucket.archive(keys(None));
+            let (cluster, oldest) = history(seed, &bucket).await;
             let state = |index| cluster.state(index).unwrap();
             for revision in state(oldest).revision..=cluster.last().revision {
-                let (until, (first, last)) = (Until::Revision(revision), cluster.entries_of(revision));
+                let until = Until::Revision(revision);
+                let (first, last) = cluster.entries_of(revision);
                 let context = format!("SEED={seed}, revision {revision}");
                 let (found, saved) = save(&archive, until).await.unwrap();
                 assert_eq!((found.moment.index, &saved), (last, &state(last)), "{context}");
@@ -109,7 +114,8 @@ fn a_time_selects_the_whole_state_of_that_time() {
     for seed in Sample::of(0..8).seeds {
         simulate(async || {
             let bucket = Bucket::new();
-            let (archive, (cluster, _)) = (bucket.archive(keys(None)), history(seed, &bucket).await);
+            let archive = bucket.archive(keys(None));
+            let (cluster, _) = history(seed, &bucket).await;
             let (from, to) = Catalog::load(&archive).await.unwrap().timelines()[0].extent();
             for time in (from.time + 2..to.time).step_by(17) {
                 let (found, members) = rebuild(&archive, Until::Time(time)).await;
@@ -130,11 +136,13 @@ fn a_time_selects_the_whole_state_of_that_time() {
 
 #[test]
 fn damage_that_may_hide_a_later_state_is_named_and_prevents_no_restore() {
-    let (sample, mut hidden) = (Sample::of(0..8), 0);
+    let sample = Sample::of(0..8);
+    let mut hidden = 0;
     for seed in sample.seeds.clone() {
         simulate(async || {
             let bucket = Bucket::new();
-            let (archive, (cluster, _)) = (bucket.archive(keys(None)), history(seed, &bucket).await);
+            let archive = bucket.archive(keys(None));
+            let (cluster, _) = history(seed, &bucket).await;
             let timeline = Catalog::load(&archive).await.unwrap().timelines().remove(0);
             for (number, part) in timeline.parts(&Default::default()).into_iter().enumerate() {
                 let revision = cluster.state(part.first - 1).unwrap().revision;

@@ -122,7 +122,8 @@ fn a_source_cluster_from_before_two_restores_is_reported() {
 #[test]
 fn a_source_cluster_does_not_report_copies_or_unrelated_clusters() {
     simulate(async || {
-        let (bucket, elsewhere) = (Bucket::new(), Bucket::new());
+        let bucket = Bucket::new();
+        let elsewhere = Bucket::new();
         let mut lost = Site::new(&bucket, 0, None).await;
         lost.process = None;
         let production = Site::new(&bucket, 1, Some(&lost)).await;

@@ -132,7 +132,8 @@ fn a_stop_waits_for_slow_stores_but_not_unresponsive_ones() {
         [(0, 0, 2), (4, 2, 2), (6, 1, 2), (17, 1, 2), (60, 1, 1), (3_600, 3_600, 0)]
     {
         simulate(async || {
-            let (bucket, delay) = (Bucket::new(), Arc::new(parking_lot::Mutex::new(Duration::ZERO)));
+            let bucket = Bucket::new();
+            let delay = Arc::new(parking_lot::Mutex::new(Duration::ZERO));
             let shared = Arc::clone(&delay);
             let client = Arc::new(bucket.store.client(move || {
                 let delay = *shared.lock();
@@ -143,8 +144,8 @@ fn a_stop_waits_for_slow_stores_but_not_unresponsive_ones() {
             }));
             let archive = Archive::of(&Objects::of(client.clone()), CLUSTER, keys(None));
             let (cluster, [leader, second, _]) = running(&bucket, &archive).await;
-            let (first, last) =
-                (leader.control.status().newest.unwrap().revision + 1, cluster.last().revision);
+            let first = leader.control.status().newest.unwrap().revision + 1;
+            let last = cluster.last().revision;
             // Requests and responses are delayed.
             *delay.lock() = Duration::from_secs(other) / 2;
             *client.listing_delay.lock() = Duration::from_secs(listing - other);
@@ -167,7 +168,8 @@ fn a_stop_waits_for_slow_stores_but_not_unresponsive_ones() {
 
 /// A copy with the same ID and URL gets further than production, whose follower then stops. Returns whether its writes are saved.
 async fn stop_beside_a_copy(seed: u64) -> bool {
-    let (bucket, dice) = (Bucket::new(), Dice::new(seed));
+    let bucket = Bucket::new();
+    let dice = Dice::new(seed);
     let archive = bucket.archive(keys(None));
     let (cluster, [leader, follower, _]) = running(&bucket, &archive).await;
     let copy = if dice.below(2) == 0 { cluster.cloned(seed, 1) } else { Cluster::new(seed, 1, bucket.began) };
@@ -204,7 +206,8 @@ fn a_follower_that_is_behind_the_backups_adds_nothing_and_reports_nothing() {
     seeds::each(0..60, |seed| {
         crate::segments::TEST_LENGTH.set([2, 3, 24][(seed % 3) as usize]);
         simulate(async || {
-            let (bucket, dice) = (Bucket::new(), Dice::new(seed));
+            let bucket = Bucket::new();
+            let dice = Dice::new(seed);
             let archive = bucket.archive(keys([1]));
             let (cluster, [leader, _, _]) = running(&bucket, &archive).await;
             cluster.write_for(dice.below(150)).await;
@@ -237,7 +240,8 @@ fn a_member_adds_no_clear_text_to_encrypted_backups() {
 #[test]
 fn a_stop_names_a_folder_that_has_lost_its_backups() {
     simulate(async || {
-        let (bucket, unmounted) = (Bucket::new(), Bucket::new());
+        let bucket = Bucket::new();
+        let unmounted = Bucket::new();
         let (cluster, _running) = running(&bucket, &bucket.archive(keys(None))).await;
         let unsaved = cluster.start(2, &unmounted.archive(keys(None)), &plan()).stop().await.unwrap();
         assert!(unsaved.error.contains("check that it is mounted"), "{unsaved:?}");

@@ -62,7 +62,8 @@ pub(super) async fn within<T>(
 
 /// Completes with an error when the stop must give up: the store does not respond, or `limit` has passed. A listing returns only after its last page, so the store is probed by reading a small object, which need not exist.
 async fn give_up(source: &impl Source, archive: &Archive, limit: Duration) -> Error {
-    let (end, silence) = (source.elapsed() + limit, SILENCE.min(limit));
+    let end = source.elapsed() + limit;
+    let silence = SILENCE.min(limit);
     if within(source, silence, archive.objects.get(&members::name(source.id()))).await.is_none() {
         return Error::Local(format!("--backup-url has not responded within {} s", silence.as_secs()));
     }

@@ -83,7 +83,8 @@ impl Keys {
     }
 
     pub(super) fn remove(&mut self, at: usize) {
-        let (begin, end) = (self.offsets[at], self.offsets[at + 1]);
+        let begin = self.offsets[at];
+        let end = self.offsets[at + 1];
         self.bytes.drain(begin as usize..end as usize);
         self.offsets.remove(at);
         self.offsets[at..].iter_mut().for_each(|offset| *offset -= end - begin);
@@ -127,7 +128,8 @@ impl Sorted for Keys {
     }
 
     fn search(&self, key: &[u8]) -> Result<usize, usize> {
-        let (mut low, mut high) = (0, self.len());
+        let mut low = 0;
+        let mut high = self.len();
         while low < high {
             let middle = (low + high) / 2;
             match compare(self.get(middle), key) {

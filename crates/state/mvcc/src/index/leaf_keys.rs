@@ -89,7 +89,8 @@ impl LeafKeys {
         if self.len() < MIN_KEYS_FOR_PREFIX && self.suffixes.byte_len() < MAX_NODE_BYTES / 8 {
             return;
         }
-        let (first, last) = (self.suffixes.get(0), self.suffixes.get(self.len() - 1));
+        let first = self.suffixes.get(0);
+        let last = self.suffixes.get(self.len() - 1);
         let more = common_length(first, last);
         if more == 0 {
             return;

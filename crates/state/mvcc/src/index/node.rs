@@ -129,7 +129,8 @@ impl Leaf {
         };
         let keys = self.keys.split_off(middle);
         let histories = self.histories.split_off(middle);
-        let (mut left, mut right) = (Vec::new(), Vec::new());
+        let mut left = Vec::new();
+        let mut right = Vec::new();
         let separator = separator(self.keys.get(middle - 1, &mut left), keys.get(0, &mut right)).into();
         let split = Split { separator, right: Child::leaf(Leaf { keys, histories }) };
         Pushed { split: Some(split), ..Pushed::default() }

@@ -69,7 +69,8 @@ fn check(child: &Child, low: &[u8], high: Option<&[u8]>, is_root: bool) -> usize
 }
 
 fn random_range(rng: &mut Random, key: &mut dyn FnMut(&mut Random) -> Vec<u8>) -> KeyRange {
-    let (a, b) = (Bytes::from(key(rng)), Bytes::from(key(rng)));
+    let a = Bytes::from(key(rng));
+    let b = Bytes::from(key(rng));
     match rng.below(4) {
         0 => KeyRange::Key(a),
         1 => KeyRange::From(a),
@@ -251,7 +252,8 @@ fn keys_with_a_long_common_prefix_share_their_leaves() {
         0 => key(b'b', 0)[..1 + rng.below(4_000) as usize].to_vec(),
         group => key(b'a' + group as u8 % 3, rng.below(300)),
     });
-    let (mut index, mut builder) = (Index::new(), Builder::new());
+    let mut index = Index::new();
+    let mut builder = Builder::new();
     for main in 1..=1_000 {
         index.push(&key(b'a', main as u64 * 7_919 % 1_000), put(main, 1, 1));
         builder.push(&key(b'a', main as u64), KeyHistory::new(put(main, 1, 1)));

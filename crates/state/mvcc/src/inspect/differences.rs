@@ -72,7 +72,8 @@ impl Store {
             }
             (state.index.clone(), self.shared.backend.view()?)
         };
-        let (mut found, mut next) = (DifferingVersions::default(), None);
+        let mut found = DifferingVersions::default();
+        let mut next = None;
         let mut visited = 0;
         index.walk_changed(&query.range, query.from.min(query.to), |key, history| {
             visited += 1;
@@ -80,7 +81,8 @@ impl Store {
                 next = Some(Bytes::copy_from_slice(key));
                 return ControlFlow::Break(());
             }
-            let (before, after) = (history.visible(query.from), history.visible(query.to));
+            let before = history.visible(query.from);
+            let after = history.visible(query.to);
             if before.map(Version::revision) != after.map(Version::revision) {
                 found.add(key, [before, after], query.keys_only);
             }

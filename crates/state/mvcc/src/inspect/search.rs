@@ -36,7 +36,8 @@ impl Store {
     pub fn search(&self, query: &SearchQuery, text: &[u8]) -> Usage {
         let matcher = Matcher::new(text);
         self.find(query, |index| {
-            let (mut parts, mut bytes) = (Vec::new(), 0);
+            let mut parts = Vec::new();
+            let mut bytes = 0;
             let next = scan(index, query, MAX_EXAMINED, |key, sizes| {
                 if matcher.is_in(&key[query.prefix.len()..]) {
                     if parts.len() >= query.limit || bytes >= BYTES_PER_CALL {
@@ -80,7 +81,8 @@ impl Store {
                 limit: 10_000,
             };
             let mut largest = Largest::new(query.limit, |sizes| sizes.version_bytes);
-            let (mut examined, mut bytes) = (0, 0);
+            let mut examined = 0;
+            let mut bytes = 0;
             loop {
                 let (parts, next) = usage::list(index, &page);
                 for part in parts {
@@ -113,7 +115,9 @@ fn scan(
     mut visit: impl FnMut(&[u8], Sizes) -> ControlFlow<()>,
 ) -> Bytes {
     let start = query.from.clone().max(query.prefix.clone());
-    let (mut keys, mut bytes, mut next) = (0, 0, Bytes::new());
+    let mut keys = 0;
+    let mut bytes = 0;
+    let mut next = Bytes::new();
     let range = KeyRange::from_request(&start, &prefix_end(&query.prefix));
     query.scope.walk(index, &range, |key, history| {
         let sizes = history.sizes();
@@ -312,7 +316,8 @@ mod tests {
     fn a_scan_stops_at_its_budget_and_continues_from_there() {
         let (store, sizes) = random_store(&mut Random::new(5));
         let (_, index) = store.current_index();
-        let (mut page, mut seen) = (query("", 1), Vec::new());
+        let mut page = query("", 1);
+        let mut seen = Vec::new();
         loop {
             let before = seen.len();
             page.from = scan(&index, &page, 100, |key, _| {

@@ -301,7 +301,8 @@ mod tests {
             let names: BTreeSet<_> = whole.iter().map(|part| (&part.name, part.is_key)).collect();
             assert_eq!(names.len(), whole.len(), "nothing stands twice");
             for limit in 1..5 {
-                let (mut parts, mut from) = (Vec::new(), Bytes::new());
+                let mut parts = Vec::new();
+                let mut from = Bytes::new();
                 loop {
                     let page = store.usage(&UsageQuery { limit, from, ..query("", depth) });
                     assert!(page.parts.len() <= limit + 1);
@@ -343,7 +344,8 @@ mod tests {
             let keys: BTreeSet<String> = (0..400).map(|_| key()).collect();
             let store = store(&keys.iter().map(String::as_str).collect::<Vec<_>>());
             for prefix in ["", "abc", "a-"] {
-                let (mut parts, mut from) = (Vec::new(), Bytes::new());
+                let mut parts = Vec::new();
+                let mut from = Bytes::new();
                 loop {
                     let page =
                         store.usage(&UsageQuery { guess_folders: true, limit: 7, from, ..query(prefix, 1) });

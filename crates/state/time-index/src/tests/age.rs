@@ -25,7 +25,8 @@ fn with_samples(samples: impl Iterator<Item = Sample>) -> TimeIndex {
 #[test]
 fn old_times_are_rounded_down_and_gaps_stay_refused() {
     let time_index = TimeIndex::default();
-    let (gap, end) = (BEGIN + 6_010..BEGIN + 6_030, BEGIN + KEPT as i64 + 100);
+    let gap = BEGIN + 6_010..BEGIN + 6_030;
+    let end = BEGIN + KEPT as i64 + 100;
     for time in (BEGIN..=end).filter(|time| !gap.contains(time)) {
         time_index.applied(time as u64, time);
         time_index.catch_up(time);
@@ -88,8 +89,8 @@ fn samples_of_one_minute_are_merged_unless_time_goes_back() {
 /// Release 0.4.0 has written it in two starts, with one put in each.
 #[test]
 fn a_file_of_the_last_release_is_read() {
-    let (time_index, journal) =
-        (TimeIndex::default(), Journal::new(0xcdf8_1819_4e3a_8c32, 0x8e9e_05c5_2164_694d));
+    let time_index = TimeIndex::default();
+    let journal = Journal::new(0xcdf8_1819_4e3a_8c32, 0x8e9e_05c5_2164_694d);
     assert!(journal.restore(&time_index, include_bytes!("6a416eec.moments"), 7));
     assert_eq!(
         [2, 3].map(|revision| time_index.written(revision)),
@@ -183,11 +184,14 @@ fn no_jump_of_a_clock_ages_a_revision() {
     testkit::seeds::each(0..300, |seed| {
         let mut random = Random::new(seed);
         let mut members = [(); 3].map(|()| Member::start(&[]));
-        let (mut offsets, mut down_until, mut revision) = ([0; 3], [0; 3], 1);
+        let mut offsets = [0; 3];
+        let mut down_until = [0; 3];
+        let mut revision = 1;
         let writes = [2, 50, 10_000][random.below(3) as usize];
         for time in 0..700 {
             revision += i64::from(random.one_in(writes));
-            let (one, other) = (random.below(3) as usize, random.below(3) as usize);
+            let one = random.below(3) as usize;
+            let other = random.below(3) as usize;
             let offset = [0, 0, 0, 8 * HOUR, -8 * HOUR, 1_800 * DAY, -BEGIN][random.below(7) as usize];
             match random.below(150) {
                 _ if time > 600 => {}

@@ -61,7 +61,8 @@ impl Memory {
             let (tombstone, kv) = match change {
                 Change::Put(_, value) => {
                     let value = Bytes::from(value.clone());
-                    let (key, mod_revision) = (key.clone(), main);
+                    let key = key.clone();
+                    let mod_revision = main;
                     (false, KeyValue { key, value, create_revision: create, mod_revision, version, lease: 0 })
                 }
                 Change::Delete(_) if gone => continue,
@@ -120,7 +121,10 @@ impl History for Memory {
         }
         assert!(to <= self.revision, "asked for revision {to} of {}", self.revision);
         let first = self.events.partition_point(|event| event.revision.main < from);
-        let (mut events, mut bytes, mut rows, mut next) = (Vec::new(), 0, 0, to + 1);
+        let mut events = Vec::new();
+        let mut bytes = 0;
+        let mut rows = 0;
+        let mut next = to + 1;
         for (at, event) in self.events.iter().enumerate().skip(first) {
             let main = event.revision.main;
             if main > to {

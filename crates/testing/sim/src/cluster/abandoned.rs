@@ -151,7 +151,8 @@ fn await_expiries(world: &mut World) -> Checked {
             .collect()
     };
     loop {
-        let (term, before) = (world.primary_term(), leases(world));
+        let term = world.primary_term();
+        let before = leases(world);
         world.run_for(TTL as Time * SECOND + lateness(&world.env))?;
         if term.is_some() && world.primary_term() == term {
             let left = leases(world);
@@ -186,11 +187,13 @@ fn ask_without_quorum(world: &mut World, clients: &[SharedClient]) -> Checked {
 /// Sends a request to this machine or any, and further ones if it fails.
 fn ask(env: &mut Env, client: &SharedClient, machine: Option<usize>) {
     let machine = machine.unwrap_or_else(|| env.random.below(env.plan.members as u64) as usize);
-    let (shard, client) = (env.random.below(env.plan.shards as u64) as usize, Rc::clone(client));
+    let shard = env.random.below(env.plan.shards as u64) as usize;
+    let client = Rc::clone(client);
     let timeout =
         Duration::from_micros(env.random.below(client.borrow().timeout) >> (2 * client.borrow().retries));
     spawn(env, machine, shard, async move |thread| {
-        let (host, name) = (LockMember::on(thread), client.borrow().name.clone());
+        let host = LockMember::on(thread);
+        let name = client.borrow().name.clone();
         let Client { lease, moves, unlocks, retries, .. } = *client.borrow();
         client.borrow_mut().asked.insert(thread.member.process_id);
         client.borrow_mut().work.push(Arc::downgrade(&host));
@@ -226,7 +229,8 @@ impl Client {
     }
 
     fn check(&self, world: &World) -> Checked {
-        let (checks, key) = (&world.env.checks, self.key());
+        let checks = &world.env.checks;
+        let key = self.key();
         ensure!(!self.has_work(), "a task for {key:?} is left");
         let pair = current(checks, &key);
         if self.holds.is_some() {

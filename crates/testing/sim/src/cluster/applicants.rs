@@ -60,7 +60,8 @@ impl Transport for SearchHost {
         _: Signing,
         limit: Duration,
     ) -> Result<Response<Bytes>, ClientError> {
-        let (response, limit) = (PendingResponse::default(), limit.as_micros() as Time);
+        let response = PendingResponse::default();
+        let limit = limit.as_micros() as Time;
         self.waits.borrow_mut().push(Wait::Response(
             machine_at(url),
             request.into(),

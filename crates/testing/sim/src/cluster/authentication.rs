@@ -44,8 +44,10 @@ impl World {
         }
         let pause = self.env.random.below(PAUSE);
         self.env.queue.after(pause, Event::Authentication);
-        let (choice, password) = (self.env.random.below(18), self.env.random.next_u64().to_string());
-        let (is_enabled, healed) = (self.env.checks.permissions.current().is_auth_enabled, self.healed);
+        let choice = self.env.random.below(18);
+        let password = self.env.random.next_u64().to_string();
+        let is_enabled = self.env.checks.permissions.current().is_auth_enabled;
+        let healed = self.healed;
         self.run_at_any_member(async move |thread| {
             // The log shows what the administrator's requests have done.
             let _ = match choice {
@@ -84,7 +86,8 @@ pub(crate) async fn add_user(
             Err(error) => Err(error),
         }
     }
-    let (user, role) = (user.to_owned(), role.to_owned());
+    let user = user.to_owned();
+    let role = role.to_owned();
     let add = AuthUserAddRequest { name: user.clone(), password: password.to_owned(), ..Default::default() };
     exists(users::user_add(thread, &admit_root(thread, Method::UserAdd).await?, add).await)?;
     let add = AuthRoleAddRequest { name: role.clone() };
@@ -197,7 +200,8 @@ async fn watch(thread: &Thread<'_>) -> Result<(), Error> {
 fn expect_state(thread: &Thread<'_>, began: u64, otherwise: &str, explains: impl Fn(&UserState) -> bool) {
     thread.env(|env| {
         if !env.checks.permissions.since(began).any(explains) {
-            let (id, ended) = (thread.member.id, env.checks.last());
+            let id = thread.member.id;
+            let ended = env.checks.last();
             env.check(Err(Violation(format!(
                 "member {id} {otherwise}, between entries {began} and {ended}"
             ))));

@@ -265,7 +265,8 @@ impl Backups {
         let has_marker = strays.iter().any(|name| name.contains("/location/"));
         ensure!(!has_marker, "the cluster has begun anew beside the share: {strays:?}");
         let catalog = at_once(Catalog::load(&self.archive))?.map_err(unrestorable)?;
-        let (mut spans, mut gaps) = (Vec::new(), Vec::new());
+        let mut spans = Vec::new();
+        let mut gaps = Vec::new();
         for timeline in catalog.timelines() {
             let defects = catalog.defects(&timeline);
             spans.extend(timeline.ranges(&defects).iter().map(|(from, to)| (from.revision, to.revision)));
@@ -294,7 +295,8 @@ impl Backups {
 
     /// Restores the newest moment and some others, by entry and by revision.
     fn restore(&self, world: &mut World, random: &mut Random) -> Checked {
-        let (ranges, newest) = (self.ranges()?, world.env.checks.last());
+        let ranges = self.ranges()?;
+        let newest = world.env.checks.last();
         let last_timeline = ranges.iter().find(|(.., last)| *last >= newest).map(|(timeline, ..)| *timeline);
         for index in Vec::from_iter((0..4).map(|_| 1 + random.below(newest)).chain([newest])) {
             let range = ranges.iter().find(|(_, first, last)| (*first..=*last).contains(&index));
@@ -320,7 +322,9 @@ impl Backups {
         let mut progress = |_: &str, _, _| {};
         let made = backup::save(&self.archive, wanted, work.path(), &file, &mut progress);
         let found = at_once(made)?.map_err(unrestorable)?;
-        let (reached, shared, checks) = (found.moment, open(&file)?, &mut world.env.checks);
+        let reached = found.moment;
+        let shared = open(&file)?;
+        let checks = &mut world.env.checks;
         checks.check_revision(0, reached.index, shared.store.current_revision())?;
         checks.check_revision(0, reached.index, reached.revision)?;
         checks.check_leases(0, reached.index, &shared.lessor.lock())?;
@@ -357,7 +361,8 @@ impl Shelf {
 
 impl Writer {
     fn new(member: &Rc<Member>, archive: &Archive, seed: u64) -> Writer {
-        let (view, control) = (Arc::new(Mutex::new(View::default())), Arc::new(Control::default()));
+        let view = Arc::new(Mutex::new(View::default()));
+        let control = Arc::new(Control::default());
         let moments = Arc::new(TimeIndex::default());
         let source = ThisMember {
             member: SendWrapper::new(Rc::clone(member)),
@@ -372,7 +377,8 @@ impl Writer {
             retention: Some(Retention { newest: 1_000, all: 0, days: 0, weeks: 0 }),
             drills: seed.is_multiple_of(3).then_some(Schedule::Every(60)),
         };
-        let (archive, shared) = (archive.clone(), Arc::clone(&control));
+        let archive = archive.clone();
+        let shared = Arc::clone(&control);
         let task = Box::pin(async move { backup::run(&source, &archive, &plan, &shared).await });
         Writer { process: member.process_id, view, moments, control, task, result: None }
     }
@@ -495,7 +501,8 @@ impl Source for ThisMember {
 
     async fn take(&self) -> Result<PendingFull, backup::Error> {
         let taken = snapshot::take(self.member.engine.backend()).map_err(backup::Error::local)?;
-        let (meta, revision) = (taken.meta().clone(), taken.revision().map_err(backup::Error::local)?);
+        let meta = taken.meta().clone();
+        let revision = taken.revision().map_err(backup::Error::local)?;
         let mut body = taken.write_to(Cursor::new(Vec::new())).map_err(backup::Error::local)?;
         bolt::digest::append(&mut body).map_err(backup::Error::local)?;
         let body = Bytes::from(body.into_inner());

@@ -90,7 +90,8 @@ pub(crate) fn cloned(seed: u64) -> Checked {
     let members = [3, 3, 5][random.below(3) as usize];
     let mut world = World::with_plan(plan(seed, members), seed);
     let (_, followers) = world.start_and_copy_a_follower(&mut random)?;
-    let (original, elected) = (followers[0], world.leadership());
+    let original = followers[0];
+    let elected = world.leadership();
     world.start(SPARE)?;
     for machine in [SPARE, original].repeat(1 + random.below(8) as usize) {
         world.run_for(random.below(2 * SECOND))?;
@@ -161,7 +162,8 @@ impl World {
 
     /// Runs until the current leader has applied a new write.
     pub(super) fn expect_write_within(&mut self, bound: Time, after: &str) -> Checked {
-        let (deadline, before) = (self.env.queue.now + bound, self.env.checks.revision());
+        let deadline = self.env.queue.now + bound;
+        let before = self.env.checks.revision();
         let is_done = |world: &World| {
             let leader = world.leader().and_then(|leader| world.slots[leader].member());
             leader.is_some_and(|member| member.shared().store.current_revision() > before)

@@ -27,7 +27,8 @@ pub(crate) fn run(seed: u64) -> Checked {
     let world = &mut World::with_plan(Plan { stays_connected: true, probes_links: true, ..plan }, seed);
     world.begin();
     world.until(8 * SECOND)?;
-    let (first, leader) = (world.leadership(), world.leader().unwrap_or_default());
+    let first = world.leadership();
+    let leader = world.leader().unwrap_or_default();
     let follower = (leader + 1) % members;
     world.power_off(follower, random.one_in(2));
     world.run_for(random.below(6 * SECOND))?;

@@ -262,7 +262,9 @@ impl Checks {
     pub(crate) fn check_write(&mut self, id: u64, log: &LogMirror, persist: &Persist) -> Checked {
         let mut previous = persist.entries.first().and_then(|first| log.term(first.index.0 - 1));
         for entry in &persist.entries {
-            let (index, term, hash) = (entry.index.0, entry.term.0, entry_hash(entry));
+            let index = entry.index.0;
+            let term = entry.term.0;
+            let hash = entry_hash(entry);
             let before = previous.replace(term).unwrap_or(0);
             let known = self.written.entry((index, term)).or_insert((hash, before));
             ensure!(
@@ -300,7 +302,8 @@ impl Checks {
         // It may learn late that it leads. By then a later leader may have committed more.
         let before = self.committed.iter().rposition(|committed| committed.by < term);
         if let Some(at) = before {
-            let (index, committed) = (at as u64 + 1, &self.committed[at]);
+            let index = at as u64 + 1;
+            let committed = &self.committed[at];
             ensure!(
                 log.holds(index, committed.term),
                 "member {id} leads in term {term} without entry {index} of term {}, which is committed",
@@ -312,7 +315,9 @@ impl Checks {
 
     /// A member applies an entry: every member must apply the same one, with the same outcome.
     pub(crate) fn check_applied(&mut self, id: u64, entry: &Entry, applied: &Applied, now: Time) -> Checked {
-        let (index, term, hash) = (entry.index.0, entry.term.0, entry_hash(entry));
+        let index = entry.index.0;
+        let term = entry.term.0;
+        let hash = entry_hash(entry);
         let changes = changes_hash(applied);
         let outcome = match applied.outcome.clone() {
             Ok(reply) => reply.read_short().ok().map(Ok),
@@ -554,7 +559,8 @@ impl Checks {
                 found.term(index)
             );
         }
-        let (stored, found) = (durable.hard_state, found.hard_state);
+        let stored = durable.hard_state;
+        let found = found.hard_state;
         ensure!(
             found.term > stored.term
                 || found.term == stored.term && (stored.vote.is_none() || found.vote == stored.vote),

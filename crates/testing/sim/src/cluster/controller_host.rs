@@ -233,7 +233,8 @@ impl Transport for Thread<'_> {
         _: Signing,
         limit: Duration,
     ) -> Result<Response<Bytes>, ClientError> {
-        let (from, to) = (self.member.process_id.0, machine_at(url));
+        let from = self.member.process_id.0;
+        let to = machine_at(url);
         let Some(body) = self.env(|env| env.placeholders.get(&to).cloned()) else {
             let response = self.call_peer(to, limit, |peer| Box::pin(respond(peer, request)));
             return response.await.ok_or(ClientError::TimedOut);
@@ -315,7 +316,8 @@ impl MembershipHost for Thread<'_> {
 
     /// Makes the probe that is due. Each tick calls this for every voter.
     fn link_quality(&self, id: u64) -> Quality {
-        let (own, now) = (self.member.process_id.0, Clock::now(self));
+        let own = self.member.process_id.0;
+        let now = Clock::now(self);
         let other = self.env(|env| env.machines.get(&id).copied().filter(|_| env.plan.probes_links));
         let Some(other) = other else { return Quality::Good };
         let mut probes = self.member.controllers.probes.borrow_mut();

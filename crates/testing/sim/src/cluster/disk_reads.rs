@@ -86,7 +86,8 @@ impl Thread<'_> {
 
     pub(crate) fn repeat_read(&self, number: u64) {
         let waiting = self.member.disk_reads.waiting.borrow_mut().remove(&number);
-        let ((job, then), now) = (waiting.expect("each read is repeated once"), self.store_state());
+        let (job, then) = waiting.expect("each read is repeated once");
+        let now = self.store_state();
         self.env(|env| {
             env.add_to_trace(&[11, self.member.id, number]);
             env.miss_counts.before_write += u64::from(now.revision > then.revision);

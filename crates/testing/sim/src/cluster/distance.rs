@@ -112,9 +112,11 @@ pub(super) fn run_until(
 }
 
 pub(super) fn request_everything(world: &mut World, _leader: usize) -> Late {
-    let (results, members) = (Rc::new(RefCell::new(Vec::new())), world.env.plan.members);
+    let results = Rc::new(RefCell::new(Vec::new()));
+    let members = world.env.plan.members;
     for machine in 0..members {
-        let (results, lease) = (Rc::clone(&results), world.env.now() as i64 + machine as i64);
+        let results = Rc::clone(&results);
+        let lease = world.env.now() as i64 + machine as i64;
         world.run_as_admin(machine, async move |thread| {
             let result = request_each_kind(thread, lease).await;
             results.borrow_mut().push(result.map_err(|error| format!("on machine {machine}, {error}")));
@@ -195,7 +197,8 @@ fn diverge(world: &mut World, old: usize) -> Late {
 
 /// False if the values are not committed.
 fn write_missed(world: &mut World, leader: usize) -> Result<bool, Violation> {
-    let (before, value) = (applied(world, leader), Bytes::from(vec![1; VALUE_BYTES as usize]));
+    let before = applied(world, leader);
+    let value = Bytes::from(vec![1; VALUE_BYTES as usize]);
     for _ in 0..MISSED_VALUES {
         let put = PutRequest { key: "missed".into(), value: value.clone(), ..PutRequest::default() };
         world.send_as_admin(leader, ClientRequest::Put(put));
@@ -205,7 +208,8 @@ fn write_missed(world: &mut World, leader: usize) -> Result<bool, Violation> {
 
 /// Judges the return of a member that has missed those values.
 fn rejoin(world: &mut World, leader: usize, late: usize) -> Late {
-    let (goal, lacks) = (applied(world, leader), MISSED_VALUES * VALUE_BYTES);
+    let goal = applied(world, leader);
+    let lacks = MISSED_VALUES * VALUE_BYTES;
     let line = world.env.network.link(leader, late).line;
     // A tick is at least a round trip. The leader needs some of both to find the end of the member's log.
     let limit = line.time_for(lacks) * 5 / 4 + 6 * (world.env.plan.tick + world.env.sync_time[late]);

@@ -46,7 +46,8 @@ impl Site {
         let flags = Flags { has_join: self.has_join, has_backup_url: true, ..Flags::default() };
         let others = Vec::from_iter((0..SIZE).filter(|other| *other != machine).map(peer_url));
         let mut cluster = ClusterToJoin::Bootstrap((0..SIZE).map(|at| format!("m{at}")).collect());
-        let (mut answer, mut outages) = (None, applicant.process << 1);
+        let mut answer = None;
+        let mut outages = applicant.process << 1;
         loop {
             answer = match next_step(&Directory::default(), flags, answer.as_ref()) {
                 Step::Search => {

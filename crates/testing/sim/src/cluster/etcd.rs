@@ -45,7 +45,8 @@ enum Program {
 impl Thread<'_> {
     /// The other members, with their machines and the programs of their last streams.
     fn programs(&self) -> Vec<(u64, usize, Program)> {
-        let (cluster, streams) = (self.cluster(), self.member.streams.borrow());
+        let cluster = self.cluster();
+        let streams = self.member.streams.borrow();
         let peers = cluster.members.values().filter(|peer| peer.id != self.member.id);
         let program = |peer: &apply::Member| {
             let machine = machine_at(&peer.peer_urls[0]);
@@ -97,7 +98,8 @@ impl Thread<'_> {
 
     /// The response of etcd, if this member stands for it and Cairn's would differ.
     pub(crate) fn respond_as_etcd(&self, request: &Request<Bytes>) -> Option<Response<Bytes>> {
-        let (path, cluster) = (request.uri().path(), self.cluster());
+        let path = request.uri().path();
+        let cluster = self.cluster();
         let mut response = Response::new(Bytes::new());
         // Cairn responds to the probe as etcd does. It gets one if it has replaced etcd since the last request.
         if let Some(id) = path.strip_prefix(Route::Stream.path()) {

@@ -164,7 +164,8 @@ impl Thread<'_> {
         handle: impl for<'a> FnOnce(&'a Thread<'a>) -> LocalBoxFuture<'a, T> + 'static,
     ) -> impl Future<Output = Option<T>> + Send {
         let (sender, response) = oneshot::channel();
-        let (caller, shard) = (self.member.process_id, self.shard_number());
+        let caller = self.member.process_id;
+        let shard = self.shard_number();
         let request = Task::new(move |peer| {
             Box::pin(async move {
                 let response = Task::send(sender, handle(peer).await);

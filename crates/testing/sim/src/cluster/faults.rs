@@ -243,8 +243,8 @@ impl FaultInjector<'_> {
                 if from == to || !hit {
                     continue;
                 }
-                let (permille, slow) =
-                    (20 + self.world.env.random.below(400), self.world.env.random.below(SECOND));
+                let permille = 20 + self.world.env.random.below(400);
+                let slow = self.world.env.random.below(SECOND);
                 let link = self.world.env.network.link(from, to);
                 match fault {
                     Fault::Loss => link.loss = permille,
@@ -293,8 +293,8 @@ impl FaultInjector<'_> {
     /// Delays the messages of a machine in both directions, then cuts its links. While delayed messages still arrive, the
     /// others elect a leader, and some clients read at this machine.
     fn isolate_slowly(&mut self, machine: usize, lasts: Time) {
-        let (outgoing, incoming) =
-            (self.world.env.random.below(SECOND), self.world.env.random.below(6 * SECOND));
+        let outgoing = self.world.env.random.below(SECOND);
+        let incoming = self.world.env.random.below(6 * SECOND);
         let mut links = Vec::new();
         for other in (0..MACHINES).filter(|other| *other != machine) {
             self.world.env.network.link(machine, other).jitter = 1 + outgoing;

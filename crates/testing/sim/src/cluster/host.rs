@@ -37,7 +37,8 @@ impl Host for Thread<'_> {
                 self.send_snapshot(message);
                 continue;
             }
-            let (to, is_append) = (message.to, matches!(message.body, Body::Append { .. }));
+            let to = message.to;
+            let is_append = matches!(message.body, Body::Append { .. });
             let can_defer = is_append && raft.can_defer_append(to);
             self.member
                 .with_batcher(self, to, |batcher, now, ready| batcher.add(message, can_defer, now, ready));
@@ -101,7 +102,8 @@ impl Host for Thread<'_> {
     }
 
     fn install(&self, machine: &mut Machine, snapshot: &Snapshot) -> Result<Installed, Failure> {
-        let (member, meta) = (&self.member, &snapshot.meta);
+        let member = &self.member;
+        let meta = &snapshot.meta;
         let path = body_path(meta.index);
         let installed =
             member.controllers.snapshots.install(machine, meta.index, &member.controllers.compaction)?;
@@ -227,9 +229,11 @@ impl Thread<'_> {
 
     /// Sends a snapshot with its body. The transfer fails if no response arrives within some seconds.
     fn send_snapshot(&self, message: Message) {
-        let (member, to) = (&self.member, message.to);
+        let member = &self.member;
+        let to = message.to;
         let Some(state) = member.controllers.snapshots.begin_transfer(self, &message) else { return };
-        let (body, meta) = (state.view.stream(&state.layout, Vec::new()), state.view.meta());
+        let body = state.view.stream(&state.layout, Vec::new());
+        let meta = state.view.meta();
         self.env(|env| {
             let now = env.now();
             env.check(env.checks.check_conf(member.id, meta.index.0, &meta.conf_state));
@@ -300,7 +304,8 @@ impl Member {
 
     fn check_applied(&self, applied_entry: &AppliedEntry<'_>, env: &mut Env) -> Checked {
         let AppliedEntry { entry, applied, before, .. } = applied_entry;
-        let (index, now) = (entry.index.0, env.now());
+        let index = entry.index.0;
+        let now = env.now();
         env.checks.check_applied(self.id, entry, applied, now)?;
         env.checks.floors.check(self.id, index, self.shared())?;
         env.add_to_trace(&[7, self.id, index, self.shared().store.current_revision() as u64]);

@@ -146,7 +146,8 @@ impl JoinDriver<'_> {
 
     /// Runs the search of a machine until it waits, and schedules what it waits for.
     fn run_search(&mut self, process_id: ProcessId) -> Checked {
-        let (machine, now) = (process_id.0, self.world.env.now());
+        let machine = process_id.0;
+        let now = self.world.env.now();
         let search = self.world.joining().searches.get_mut(&machine);
         let Some(search) = search.filter(|search| search.process_id == process_id) else { return Ok(()) };
         let (outcome, waits) = search.run(now);

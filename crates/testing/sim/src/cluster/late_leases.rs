@@ -57,7 +57,8 @@ pub(crate) fn block_shards(seed: u64) -> Checked {
     world.run_for(SECOND)?;
     let wait = 300 * MILLISECOND + random.below(if members == 1 { 6 * SECOND } else { 2 * SECOND });
     for id in 2..5 {
-        let (ttl, asked) = (2 + random.below(5), world.env.now());
+        let ttl = 2 + random.below(5);
+        let asked = world.env.now();
         world.run_at_any_member(async move |thread| grant(thread, id, ttl as i64).await);
         while !world.env.checks.leases_at(world.env.checks.last()).contains_key(&id) {
             ensure!(world.env.now() < asked + 30 * SECOND, "no lease is granted");
@@ -83,7 +84,8 @@ pub(crate) fn follow_the_leader(seed: u64) -> Checked {
     world.run_as_admin(leader, async |thread| grant(thread, RENEWED, 60).await);
     world.run_for(SECOND)?;
     world.slots[leader].paused_until = 60 * SECOND;
-    let (follower, waiting) = ((leader + 1) % 3, Rc::new(Cell::new(0)));
+    let follower = (leader + 1) % 3;
+    let waiting = Rc::new(Cell::new(0));
     let known =
         |world: &World| world.slots[follower].member().map_or(0, |member| member.engine.status().leader());
     while [0, leader as u64 + 1].contains(&known(&world)) {

@@ -40,7 +40,8 @@ pub(crate) fn expire_a_lease(seed: u64) -> Checked {
     world.begin();
     world.until(6 * SECOND)?;
 
-    let (asked, ttl) = (world.env.queue.now, 5 + random.below(26));
+    let asked = world.env.queue.now;
+    let ttl = 5 + random.below(26);
     let request = LeaseGrantRequest { id: LEASE, ttl: ttl as i64 };
     if let Some(leader) = world.leader() {
         world.send(leader, IGNORED, ClientRequest::Grant(request));
@@ -50,7 +51,8 @@ pub(crate) fn expire_a_lease(seed: u64) -> Checked {
 
     // The latest time at which the lease may end. Each change of the leader adds to it.
     let mut latest = asked + (ttl + 1) * SECOND;
-    let (mut changes, mut term_began) = (0, None);
+    let mut changes = 0;
+    let mut term_began = None;
     let pause = |random: &mut Random| match change {
         Change::Kill => 4 * SECOND + random.below(5 * SECOND),
         _ => 3 * SECOND / 2 + random.below(4 * SECOND),

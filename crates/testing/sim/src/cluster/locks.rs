@@ -64,7 +64,8 @@ pub(crate) fn run(seed: u64) -> Checked {
     let mut world = World::with_plan(plan, seed);
     world.begin();
     world.env.queue.at(5 * SECOND, Event::Fault);
-    let (mut lease, lag) = (0, random.below(2) * random.below(200 * MILLISECOND));
+    let mut lease = 0;
+    let lag = random.below(2) * random.below(200 * MILLISECOND);
     world.env.shard_wait = random.below(2) * random.below(100 * MILLISECOND);
     while world.env.now() < 30 * SECOND {
         world.run_for(random.below(600 * MILLISECOND))?;
@@ -253,10 +254,12 @@ async fn observe(thread: &Thread<'_>) -> Result<(), Error> {
 }
 
 async fn read_leader(thread: &Thread<'_>) -> Result<(), Error> {
-    let (began, call) = (thread.env(|env| env.checks.revision()), admit_root(thread, Method::Leader).await?);
+    let began = thread.env(|env| env.checks.revision());
+    let call = admit_root(thread, Method::Leader).await?;
     let (response, _) =
         election::leader(&LockMember::on(thread), &call, LeaderRequest { name: ELECTION }).await?;
-    let (revision, key) = (response.header.unwrap_or_default().revision, response.kv.unwrap_or_default().key);
+    let revision = response.header.unwrap_or_default().revision;
+    let key = response.kv.unwrap_or_default().key;
     check(thread, |env| {
         ensure!(
             revision >= began,

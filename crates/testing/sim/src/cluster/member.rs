@@ -196,7 +196,8 @@ pub(crate) fn body_path(index: Index) -> PathBuf {
 /// The file for the state of a snapshot, which is renamed over the old one.
 pub(crate) fn target(disk: &Disk, index: Index) -> Target<'static> {
     use wal::Disk as _;
-    let (disk, new) = (disk.clone(), PathBuf::from(format!("{STORE}.{index}")));
+    let disk = disk.clone();
+    let new = PathBuf::from(format!("{STORE}.{index}"));
     // An earlier process may have left it.
     let _ = disk.remove(&new);
     let medium = Box::new(disk.storage(&new));
@@ -275,7 +276,8 @@ impl DataDirectory for MemberFiles<'_> {
         let Some(meta) = snapshot else { return Ok(()) };
         let body = self.disk.read(&body_path(meta.index));
         ensure!(body.is_some(), "the log of member {} refers to a body that is not there", self.identity.id);
-        let (body, target) = (body.unwrap_or_default(), target(self.disk, meta.index));
+        let body = body.unwrap_or_default();
+        let target = target(self.disk, meta.index);
         if !body.starts_with(backend::PAIRS_MAGIC) {
             apply::snapshot::finish(backend, Cursor::new(body), meta, target)?;
         } else if backend.consistent().index < meta.index.0 {
@@ -340,7 +342,8 @@ impl Member {
         let log = LogMirror::new(base, &recovered.entries, recovered.hard_state);
         checks.check_recovered(process_id.0, identity.id, &log, first_unsynced)?;
         checks.durable[process_id.0] = log.clone();
-        let (index, revision) = (applied.0, shared.store.current_revision());
+        let index = applied.0;
+        let revision = shared.store.current_revision();
         checks.check_revision(identity.id, index, revision)?;
         checks.check_leases(identity.id, index, &shared.lessor.lock())?;
         checks.check_conf(identity.id, index, machine.conf_state())?;

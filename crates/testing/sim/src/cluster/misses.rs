@@ -74,7 +74,8 @@ fn op(request: Request) -> RequestOp {
 /// The batches are interleaved, so that the index splits its nodes.
 fn put_long_keys(batch: usize) -> ClientRequest {
     let put = |number: usize| {
-        let (key, value) = (long_key(number * BATCHES + batch), (number % 7).to_string().into());
+        let key = long_key(number * BATCHES + batch);
+        let value = (number % 7).to_string().into();
         op(Request::RequestPut(PutRequest { key, value, ..PutRequest::default() }))
     };
     ClientRequest::Txn(TxnRequest { success: (0..BATCH).map(put).collect(), ..TxnRequest::default() })
@@ -91,7 +92,8 @@ fn keep_a_value() -> ClientRequest {
 
 /// Compares nearly all long keys, deletes them, and reads what is left. The model compares no ranges, so both branches are equal.
 fn delete_long_keys() -> ClientRequest {
-    let (key, range_end) = (long_key(3), long_key(BATCHES * BATCH - 3));
+    let key = long_key(3);
+    let range_end = long_key(BATCHES * BATCH - 3);
     let range = RangeRequest { key: key.clone(), range_end: range_end.clone(), ..RangeRequest::default() };
     let compare = [TargetUnion::Version(0), TargetUnion::Value(Bytes::new())]
         .map(|bound| all_exceed(&range, bound))

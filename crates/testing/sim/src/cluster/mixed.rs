@@ -41,7 +41,8 @@ pub(crate) fn run(seed: u64) -> Result<DoubtCounts, Violation> {
     world.send_as_admin(1, write_and_read_history());
     for _ in 0..6 {
         world.await_etcd_as_leader()?;
-        let (cairn, is_late) = (1 + random.below(FOUNDERS - 1), random.one_in(4));
+        let cairn = 1 + random.below(FOUNDERS - 1);
+        let is_late = random.one_in(4);
         if is_late {
             world.power_off(cairn, false);
         }

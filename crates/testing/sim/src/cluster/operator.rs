@@ -190,8 +190,8 @@ impl World {
     fn lift_fence(&mut self) -> Checked {
         let lift = Task::new(|thread| {
             Box::pin(async move {
-                let (action, number) =
-                    (apply::FenceAction::Lift.into(), thread.cluster().lineage.fence_number);
+                let action = apply::FenceAction::Lift.into();
+                let number = thread.cluster().lineage.fence_number;
                 let _ =
                     thread.commit(apply::ChangeFence { action, number, ..Default::default() }, None).await;
                 Ok(())

@@ -86,7 +86,8 @@ impl Wake for WakeInOrder {
 impl WakeInOrder {
     /// Awaits `future`. Whatever wakes it also wakes all others that wait here.
     pub(crate) async fn wait<T>(self: Arc<Self>, future: impl Future<Output = T>) -> T {
-        let (mut future, waker) = (pin!(future), Waker::from(Arc::clone(&self)));
+        let mut future = pin!(future);
+        let waker = Waker::from(Arc::clone(&self));
         poll_fn(|context| {
             self.0.lock().push(context.waker().clone());
             future.as_mut().poll(&mut Context::from_waker(&waker))

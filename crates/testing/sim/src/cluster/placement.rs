@@ -16,7 +16,8 @@ use super::world::World;
 use crate::Random;
 
 pub(crate) fn run(seed: u64) -> Checked {
-    let (members, is_preferred) = (if seed.is_multiple_of(3) { 5 } else { 3 }, seed.is_multiple_of(4));
+    let members = if seed.is_multiple_of(3) { 5 } else { 3 };
+    let is_preferred = seed.is_multiple_of(4);
     let preferred_leaders = Vec::from_iter(is_preferred.then_some(0));
     let plan = Plan { tick: 100 * MILLISECOND, clients: 0, preferred_leaders, ..Plan::quiet(seed, members) };
     let world = &mut World::with_plan(Plan { stays_connected: true, probes_links: true, ..plan }, seed);
@@ -55,7 +56,8 @@ pub(crate) fn run(seed: u64) -> Checked {
 pub(crate) fn follow_key(seed: u64) -> Checked {
     let mut random = Random::new(seed ^ 0x0ba0_0ce7);
     let members = random.pick(&[3, 3, 5]);
-    let (holders, bare) = (1 + random.below(members / 2), members - 1);
+    let holders = 1 + random.below(members / 2);
+    let bare = members - 1;
     let plan = Plan {
         tick: 100 * MILLISECOND,
         clients: 0,
@@ -99,13 +101,16 @@ fn leader(world: &World) -> usize {
 
 fn move_under_load(world: &mut World) -> Checked {
     ensure!(world.leader() == Some(0), "the far member does not lead{}", world.describe_members());
-    let (is_over, results) = (Rc::new(Cell::new(false)), Rc::new(RefCell::new(Vec::new())));
+    let is_over = Rc::new(Cell::new(false));
+    let results = Rc::new(RefCell::new(Vec::new()));
     // Most clients use the leader, so that the move meets all kinds of requests there.
     let machines: Vec<usize> = (0..world.env.plan.members).chain([0; 8]).collect();
     for (client, &machine) in (1..).zip(&machines) {
-        let (is_over, results) = (Rc::clone(&is_over), Rc::clone(&results));
+        let is_over = Rc::clone(&is_over);
+        let results = Rc::clone(&results);
         world.run_as_admin(machine, async move |thread| {
-            let (mut lease, mut result) = (client << 40, Ok(()));
+            let mut lease = client << 40;
+            let mut result = Ok(());
             while result.is_ok() && !is_over.get() {
                 lease += 1;
                 result = request_each_kind(thread, lease).await;

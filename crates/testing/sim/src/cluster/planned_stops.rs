@@ -55,8 +55,8 @@ pub(crate) fn run(seed: u64) -> Checked {
     let mut random = Random::new(seed ^ 0x0570_9a11);
     let members = random.pick(&[1, 2, 3, 3, 3, 3, 5]);
     let plan = Plan { clients: 0, log_kept: 64 << 20, ..Plan::quiet(seed, members) };
-    let (backups, clients) =
-        (Backups::new(&mut random, false), (0..members).map(|_| Rc::default()).collect());
+    let backups = Backups::new(&mut random, false);
+    let clients = (0..members).map(|_| Rc::default()).collect();
     let mut run = Run {
         world: World::with_plan(plan, seed),
         backups,
@@ -123,7 +123,8 @@ impl Run {
     /// Begins the stop of a member.
     fn terminate(&mut self, machine: usize) {
         let writer = self.backups.writers.iter().find(|writer| writer.process.0 == machine).expect("it runs");
-        let (control, clients) = (Arc::clone(&writer.control), Rc::clone(&self.clients[machine]));
+        let control = Arc::clone(&writer.control);
+        let clients = Rc::clone(&self.clients[machine]);
         self.signals.insert(machine, self.world.env.now());
         self.world.run_as_admin(machine, async move |thread| {
             let began = thread.now();
@@ -164,7 +165,8 @@ impl Run {
         let last = catalog.timelines().last().map(|timeline| Until::Entry(timeline.last().index));
         let until = last.filter(|_| was_unreachable).unwrap_or(Until::Newest);
         let found = self.backups.compare(&mut self.world, until.into())?;
-        let (revision, reported) = (found.moment.revision, self.reported);
+        let revision = found.moment.revision;
+        let reported = self.reported;
         ensure!(was_unreachable || reported == 0, "a member has not saved revision {reported}");
         ensure!(
             revision.max(reported) >= acknowledged,

@@ -103,7 +103,9 @@ async fn check_stream(thread: &Thread<'_>, request: RangeRequest) -> Result<Chec
 
 fn range_request(random: &mut Random, (key, range_end): (Bytes, Bytes), current: i64) -> RangeRequest {
     let mut past = |one_in| if random.one_in(one_in) { 1.max(current - random.below(30)) } else { 0 };
-    let (revision, min_mod_revision, max_create_revision) = (past(3), past(8), past(8));
+    let revision = past(3);
+    let min_mod_revision = past(8);
+    let max_create_revision = past(8);
     RangeRequest {
         key,
         range_end,
@@ -147,11 +149,14 @@ async fn check_parts(thread: &Thread<'_>, request: RangeRequest, bytes: usize) -
     const KVS: u8 = 0x12;
     let call = admit_root(thread, Method::Range).await?;
     let mut selected = range::range(thread, &call, &request).await?.selected;
-    let (flow, mut encoded, mut next) = (Flow::of(thread, &call, &request.key), Vec::new(), 0);
+    let flow = Flow::of(thread, &call, &request.key);
+    let mut encoded = Vec::new();
+    let mut next = 0;
     while next < selected.records.len() {
         let is_whole = selected.records.is_faster_at_once(bytes);
         let part = selected.records.part(next, if is_whole { usize::MAX } else { bytes });
-        let (from, to) = (part.start, part.end);
+        let from = part.start;
+        let to = part.end;
         let write = move |selected: &mut Selected| {
             let prefix = |length, out: &mut BytesMut| {
                 out.put_u8(KVS);
@@ -186,7 +191,8 @@ pub(crate) fn all_exceed(range: &RangeRequest, bound: TargetUnion) -> Compare {
 
 /// The transaction compares the values of the range, so it reads rows before it chooses its branch.
 async fn check_txn(thread: &Thread<'_>, range: RangeRequest, random: &mut Random) -> Result<Checked, Error> {
-    let (bound, version) = (Bytes::from(["", "2", "5"][random.below(3) as usize]), random.below(2));
+    let bound = Bytes::from(["", "2", "5"][random.below(3) as usize]);
+    let version = random.below(2);
     let bounds = [TargetUnion::Version(version), TargetUnion::Value(bound.clone())];
     let conditions = bounds.map(|bound| all_exceed(&range, bound)).into();
     let ops = vec![RequestOp { request: Some(Request::RequestRange(range.clone())) }];

@@ -201,7 +201,8 @@ impl Client {
     fn send(&mut self, step: &Step) -> Result<Outcome, Violation> {
         for _ in 0..50 {
             let outcome = Rc::new(RefCell::new(None));
-            let (sent, response) = (step.clone(), Rc::clone(&outcome));
+            let sent = step.clone();
+            let response = Rc::clone(&outcome);
             self.0.run_at_any_member(async move |thread| {
                 let outcome = match perform(thread, sent).await {
                     Ok(()) => Outcome::Done,

@@ -102,7 +102,8 @@ pub(crate) fn cold_damage(seed: u64) -> Checked {
     world.clients_stopped = true;
     world.run_for(5 * SECOND)?;
 
-    let (machine, in_wal) = (random.below(3) as usize, random.one_in(2));
+    let machine = random.below(3) as usize;
+    let in_wal = random.one_in(2);
     ensure!(world.slots[machine].disk.corrupt(VALUE, in_wal), "the value is not on the disk");
     world.env.damaged.insert(machine, Damage { member: machine as u64 + 1, is_fatal: false });
     let deadline = world.env.now() + SETTLES_WITHIN;
@@ -295,7 +296,8 @@ impl RepairDriver<'_> {
 
     /// The ids of damaged members, without the copy and the machine that was removed.
     fn damaged_members(&mut self) -> BTreeSet<u64> {
-        let (founders, locked_out) = (self.world.joining().founders, self.world.joining().locked_out.clone());
+        let founders = self.world.joining().founders;
+        let locked_out = self.world.joining().locked_out.clone();
         let members =
             self.world.env.damaged.iter().filter(|(at, _)| **at <= founders && !locked_out.contains(*at));
         members.map(|(_, damage)| damage.member).collect()
@@ -321,7 +323,8 @@ impl RepairDriver<'_> {
         let Some(leader) = self.world.leader().and_then(|leader| self.world.slots[leader].member()) else {
             return false;
         };
-        let (cluster, alarms) = (leader.shared().cluster.get(), leader.shared().alarms.get());
+        let cluster = leader.shared().cluster.get();
+        let alarms = leader.shared().alarms.get();
         let named: BTreeSet<u64> = alarms.get(REPAIR_BLOCKED).map(|alarm| alarm.member_id).collect();
         let voters = cluster.voters();
         let votes =

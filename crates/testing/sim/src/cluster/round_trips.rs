@@ -26,7 +26,8 @@ pub(crate) fn run(seed: u64) -> Checked {
     world.begin();
     world.run_for(15 * SECOND)?;
     for machine in 0..3 {
-        let (results, id) = (Rc::new(RefCell::new(Vec::new())), 1_000 + machine as i64);
+        let results = Rc::new(RefCell::new(Vec::new()));
+        let id = 1_000 + machine as i64;
         // Each with its round trips. A leader that does not know a lease, or not yet, needs a round of its own.
         let requests = [
             (ClientRequest::Grant(LeaseGrantRequest { id, ttl: 60 }), 1),
@@ -37,7 +38,8 @@ pub(crate) fn run(seed: u64) -> Checked {
             (ClientRequest::Revoke(LeaseRevokeRequest { id }), 1),
             (ClientRequest::Renew(id), 2),
         ];
-        let (count, recorded) = (requests.len(), Rc::clone(&results));
+        let count = requests.len();
+        let recorded = Rc::clone(&results);
         world.run_as_admin(machine, async move |thread| {
             for (request, trips) in requests {
                 let began = thread.env(|env| env.now());

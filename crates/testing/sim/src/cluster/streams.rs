@@ -28,8 +28,8 @@ impl<'a> Stream<'a> {
 
     /// Reads such a step with waiting, as a transport does on another thread.
     pub(crate) fn repeat(&self, step: &DeferredStep) -> Result<(), HistoryError> {
-        let (store, memory) =
-            (&self.thread.member.shared().store, self.thread.env(|env| env.random.below(8_000)));
+        let store = &self.thread.member.shared().store;
+        let memory = self.thread.env(|env| env.random.below(8_000));
         let chunk = match step.read_short(store, memory)? {
             None => step.read(store)?,
             chunk => chunk,
@@ -57,7 +57,8 @@ impl HubStream for Stream<'_> {
     }
 
     fn poll_next(&self, context: &mut Context<'_>) -> Poll<Option<Frame>> {
-        let (auth, mut rights) = (&self.thread.member.shared().auth, self.shard.watch_rights.borrow_mut());
+        let auth = &self.thread.member.shared().auth;
+        let mut rights = self.shard.watch_rights.borrow_mut();
         let may_send = rights.is_settled(auth)
             || self.with(|hub, id, revision| rights.may_send(auth, hub, id, revision, context.waker()));
         if may_send { self.shard.shard.poll_stream(self.thread, self.id, context) } else { Poll::Pending }

@@ -124,7 +124,8 @@ impl Member {
                     self.shards[shard].blocked.set(None);
                 }
                 self.shards[shard].shard.sweep(thread, thread.env(|env| env.plan.request_timeout()));
-                let (auth, mut rights) = (&self.shared().auth, self.shards[shard].watch_rights.borrow_mut());
+                let auth = &self.shared().auth;
+                let mut rights = self.shards[shard].watch_rights.borrow_mut();
                 rights.begin_round(auth);
                 if rights.has_more() {
                     let revision = self.shared().store.current_revision();
@@ -238,7 +239,8 @@ impl Member {
         let prepare = |snapshot: &Snapshot| -> Result<_, SnapshotError> {
             let index = snapshot.meta.index;
             self.disk.write_whole(&body_path(index), body)?;
-            let (backend, target) = (self.engine.backend(), target(&self.disk, index));
+            let backend = self.engine.backend();
+            let target = target(&self.disk, index);
             if !body.starts_with(backend::PAIRS_MAGIC) {
                 return Ok(apply::snapshot::prepare(backend, Cursor::new(body), snapshot, target)?);
             }

@@ -72,7 +72,8 @@ impl World {
         }
         let Env { random, queue, checks, .. } = &mut *self.env;
         queue.after(random.below(PAUSE), Event::Tenants);
-        let (choice, is_enabled) = (random.below(24), checks.permissions.current().is_auth_enabled);
+        let choice = random.below(24);
+        let is_enabled = checks.permissions.current().is_auth_enabled;
         let [user, other] = [(); 2].map(|()| USERS[random.below(USERS.len() as u64) as usize]);
         let recent = (checks.revision() - random.below(30) as i64).max(1);
         let near_a_floor = (checks.floors.current().of(other) + random.below(5) as i64 - 3).max(1);
@@ -191,7 +192,8 @@ impl Read {
     /// Watches until the first events or the cancellation. `watchers` checks the events themselves.
     async fn watch(self, thread: &Thread<'_>) -> Result<(), Error> {
         let call = admit_user(thread, Method::Watch, self.user).await?;
-        let (began, stream) = (thread.member.applied_index(), Stream::open(thread, thread.shard()));
+        let began = thread.member.applied_index();
+        let stream = Stream::open(thread, thread.shard());
         let request =
             WatchCreateRequest { key: KEY, start_revision: self.revision, ..WatchCreateRequest::default() };
         watches::create(thread, &stream, access::identify(thread, &call), &request, |_| true);
@@ -265,14 +267,16 @@ pub(crate) fn check_proposal<C: Command>(thread: &Thread<'_>, command: &C) {
         return;
     }
     let request = CompactionRequest::decode(&*command.encode_to_vec()).expect("it has the field of one");
-    let (id, revision) = (thread.member.id, request.revision);
+    let id = thread.member.id;
+    let revision = request.revision;
     let tenancy = &thread.member.shared().cluster.get().tenancy;
     check(thread, |env| {
         // Automatic compaction is real while no history is kept.
         if env.plan.retention.is_some() && !tenancy.defers_compaction() {
             return Ok(());
         }
-        let (floors, now) = (env.checks.floors.current(), env.now());
+        let floors = env.checks.floors.current();
+        let now = env.now();
         if env.plan.quota.is_some() {
             ensure!(
                 revision <= floors.highest(),

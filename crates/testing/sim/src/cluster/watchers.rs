@@ -138,7 +138,8 @@ impl Watcher {
             return Ok(false);
         }
         if response.canceled {
-            let (compacted, floor) = (response.compact_revision, checks.floors.current().of(auth::ROOT_USER));
+            let compacted = response.compact_revision;
+            let floor = checks.floors.current().of(auth::ROOT_USER);
             ensure!(
                 compacted > self.next && compacted <= floor,
                 "{name}: canceled with {response:?}; its floor is {floor}"

@@ -127,8 +127,8 @@ pub(crate) struct World {
 impl World {
     pub(crate) fn new(seed: u64) -> World {
         let retention = (seed % 5 == 2).then(|| std::time::Duration::from_secs(8));
-        let (authentication, preferred_leaders) =
-            (seed % 3 == 1, if seed % 7 == 3 { vec![1] } else { Vec::new() });
+        let authentication = seed % 3 == 1;
+        let preferred_leaders = if seed % 7 == 3 { vec![1] } else { Vec::new() };
         let misses = seed.is_multiple_of(4).then(|| Misses::from_seed(seed, 2 * SECOND));
         let plan = Plan { retention, authentication, preferred_leaders, misses, ..Plan::from_seed(seed) };
         World::with_plan(plan, seed)
@@ -466,8 +466,8 @@ impl World {
         if let Some(Process { member, threads }) = slot.process.take() {
             slot.first_unsynced = slot.first_unsynced.into_iter().chain(member.first_unsynced()).min();
             let is_before = |name: ThreadName, pause| threads[name.index()].suspended_before() == Some(pause);
-            let (syncs, flushes) =
-                (is_before(ThreadName::Log, Pause::Sync), is_before(ThreadName::Flush, Pause::Flush));
+            let syncs = is_before(ThreadName::Log, Pause::Sync);
+            let flushes = is_before(ThreadName::Flush, Pause::Flush);
             // This drops their stacks, with the locks that they hold.
             drop(threads);
             // The process may end in the middle of a write.
@@ -481,7 +481,8 @@ impl World {
             }
             slot.disk.kill();
             self.env.miss_counts.before_crash += member.disk_reads.len() as u64;
-            let (id, process_id) = (member.id, member.process_id);
+            let id = member.id;
+            let process_id = member.process_id;
             drop(member);
             for watcher in &mut self.watchers {
                 watcher.stream.take_if(|(at, ..)| *at == process_id);

@@ -197,7 +197,8 @@ impl Checker {
         };
         for member in members.iter().filter(|member| self.fixed && member.leads()) {
             let awake = member.paused_until <= now && member.resumed_at + 5 * ELECTION < now;
-            let (id, term) = (member.id, member.term());
+            let id = member.id;
+            let term = member.term();
             assert!(
                 !awake || term >= *newest,
                 "{id} still leads term {term}, long after term {newest} began"

@@ -323,7 +323,8 @@ impl Disk {
         let before = self.entry(after).map(|entry| entry.term);
         let begin = (after == self.snapshot.index).then_some(self.snapshot.term);
         let Some(after_term) = before.or(begin) else { return Default::default() };
-        let (mut taken, mut entries) = (0, Vec::new());
+        let mut taken = 0;
+        let mut entries = Vec::new();
         for entry in (after.0 + 1..=upto.0).map_while(|index| self.entry(Index(index))) {
             taken += entry.size();
             if taken > bytes && !entries.is_empty() {

@@ -137,7 +137,8 @@ fn check_new_vote(seed: u64) {
     world.faults().lose(leader);
     let others = [1 - leader, 2];
     others.iter().for_each(|at| world.faults().crash(*at));
-    let (before, deadline) = (world.committed(), world.now + 20 * ELECTION);
+    let before = world.committed();
+    let deadline = world.now + 20 * ELECTION;
     while world.committed() < before + 3 {
         assert!(world.now < deadline, "the vote is forgotten:\n{}", world.describe_members());
         others.iter().for_each(|at| world.write(*at, 1));

@@ -77,8 +77,14 @@ const USAGE: &str = "usage: sim core SEED | sim core --seeds N [--from S] [--job
 
 /// `sim core ...`: one seed, or many, with a summary.
 pub fn main(args: &[String]) -> ExitCode {
-    let (mut count, mut from, mut jobs, mut go_on) = (None, 0, 1, false);
-    let (mut template, mut limit, mut planted, mut hunt) = (Run::new(0), None, false, false);
+    let mut count = None;
+    let mut from = 0;
+    let mut jobs = 1;
+    let mut go_on = false;
+    let mut template = Run::new(0);
+    let mut limit = None;
+    let mut planted = false;
+    let mut hunt = false;
     let mut args = args.iter();
     while let Some(arg) = args.next() {
         match arg.as_str() {
@@ -117,7 +123,8 @@ pub fn main(args: &[String]) -> ExitCode {
     }
     let minute = limit.unwrap_or(Duration::from_secs(60));
     if planted {
-        let (jobs, seconds) = (jobs.to_string(), minute.as_secs().to_string());
+        let jobs = jobs.to_string();
+        let seconds = minute.as_secs().to_string();
         let arguments = ["core", "hunt", "--jobs", &jobs, "--for", &seconds];
         let bugs = super::PLANTED.iter().map(|&(name, what)| (name, what, arguments.to_vec()));
         return ended(search(bugs, None));

@@ -302,7 +302,8 @@ impl World {
     /// Schedules the end of the sync that a disk has begun.
     fn sync(&mut self, at: usize) {
         let member = &self.members[at];
-        let (incarnation, slow) = (member.incarnation, member.slow_disk_until > self.now);
+        let incarnation = member.incarnation;
+        let slow = member.slow_disk_until > self.now;
         let most = if slow { 2000 * MILLISECOND } else { 3 * MILLISECOND };
         let took = 200 + self.random.below(most);
         self.event_queue.at(self.now + took, Event::Synced { at, incarnation });
@@ -318,7 +319,8 @@ impl World {
     /// Schedules the end of the next task of the machine.
     fn work(&mut self, at: usize) {
         let member = &self.members[at];
-        let (incarnation, slow) = (member.incarnation, member.slow_apply_until > self.now);
+        let incarnation = member.incarnation;
+        let slow = member.slow_apply_until > self.now;
         let most = if slow { 2000 * MILLISECOND } else { MILLISECOND };
         let took = 20 + self.random.below(most);
         self.event_queue.at(self.now + took, Event::WorkDone { at, incarnation });
@@ -433,7 +435,8 @@ impl World {
     fn start(&mut self, at: usize) {
         let seed = self.random.next_u64();
         self.members[at].start(seed);
-        let (incarnation, tick) = (self.members[at].incarnation, self.members[at].tick);
+        let incarnation = self.members[at].incarnation;
+        let tick = self.members[at].tick;
         self.members[at].resumed_at = self.now;
         let first = self.now + self.random.below(tick);
         self.event_queue.at(first, Event::Tick { at, incarnation });

@@ -28,7 +28,8 @@ const STEPS: usize = 24;
 /// The broken invariant, and the steps before.
 pub fn run(seed: u64) -> Result<u64, String> {
     let mut random = Random::new(seed);
-    let (mut world, mut steps) = (World::new(&mut random), Vec::new());
+    let mut world = World::new(&mut random);
+    let mut steps = Vec::new();
     for _ in 0..STEPS {
         let checked = world.settle(&mut random);
         checked.map_err(|what| format!("{what}, in {:?} after: {}", world.past, steps.join("; ")))?;

@@ -16,7 +16,8 @@ pub(super) fn act(world: &mut World, random: &mut Random) -> String {
             format!("{at} stops")
         }
         2 if may_replace => {
-            let (snapshot, subset) = (1 + random.below(2_u64), 1 + random.below(1_usize << size));
+            let snapshot = 1 + random.below(2_u64);
+            let subset = 1 + random.below(1_usize << size);
             for at in (0..size).filter(|at| subset >> at & 1 == 1) {
                 let disk = Disk::restored(at, size, snapshot, world.next_serial());
                 world.replace(at, disk);

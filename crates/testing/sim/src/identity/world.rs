@@ -155,7 +155,8 @@ impl World {
             let (identity, sources) = Default::default();
             Machine { disk, address: None, identity, has_leader: false, is_silent: false, sources }
         };
-        let (machines, mut images) = ((0..=size).map(machine).collect(), vec![None; size]);
+        let machines = (0..=size).map(machine).collect();
+        let mut images = vec![None; size];
         images[0] = (past == Past::Grown).then(|| Disk::founded(0, 1, 1));
         let mut world = World { past, size, machines, images, stops: 0, serials: 10, now: Duration::ZERO };
         if past == Past::TakenOver {
@@ -195,7 +196,8 @@ impl World {
         }
         let disk = self.machines[at].disk.clone();
         let identity = Identity::new(disk.origin.clone(), disk.began_empty, disk.ids.clone());
-        let (address, sources) = (Some(address), BTreeMap::new());
+        let address = Some(address);
+        let sources = BTreeMap::new();
         self.machines[at] = Machine { disk, address, identity, has_leader: false, is_silent: false, sources };
     }
 
@@ -264,7 +266,8 @@ impl World {
 
     fn request(&mut self, from: usize, peer: usize, to: u64, is_stream: bool) -> Result<(), Refusal> {
         let Machine { disk, identity, .. } = &self.machines[from];
-        let (id, origin) = (disk.id, identity.origin_name().map(str::to_owned));
+        let id = disk.id;
+        let origin = identity.origin_name().map(str::to_owned);
         let directories = controllers::identity::present(identity.directories(), to);
         let Machine { disk, identity, has_leader, sources, .. } = &mut self.machines[peer];
         if disk.is_etcd {
@@ -290,8 +293,9 @@ impl World {
 
     fn probe(&mut self, from: usize, peer: usize, to: u64) {
         let Machine { disk: other, identity, .. } = &self.machines[peer];
-        let (cluster_info, origin, snapshot) =
-            (other.cluster_info(), identity.origin().clone(), other.snapshot);
+        let cluster_info = other.cluster_info();
+        let origin = identity.origin().clone();
+        let snapshot = other.snapshot;
         let has_served = other.cluster.members.values().all(Member::has_started);
         let Machine { disk, identity, has_leader, .. } = &mut self.machines[from];
         // The cluster of which the snapshots were taken has their hashes too.
@@ -304,7 +308,8 @@ impl World {
 
     /// A member that leads alone judges a peer that it does not know.
     fn meet_stranger(&mut self, from: usize, peer: usize, to: u64) -> Checked {
-        let (stranger, Machine { disk, identity, .. }) = (&self.machines[from], &self.machines[peer]);
+        let stranger = &self.machines[from];
+        let Machine { disk, identity, .. } = &self.machines[peer];
         if disk.id != to || disk.cluster.members.contains_key(&stranger.disk.id) {
             return Ok(());
         }
@@ -326,7 +331,8 @@ impl World {
     }
 
     fn check_exchange(&self, from: usize, peer: usize) -> Checked {
-        let (one, other) = (&self.machines[from].disk, &self.machines[peer].disk);
+        let one = &self.machines[from].disk;
+        let other = &self.machines[peer].disk;
         if one.snapshot != other.snapshot {
             return Err(format!("{from} and {peer} began differently, and exchange entries"));
         }

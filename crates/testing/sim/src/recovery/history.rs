@@ -64,12 +64,14 @@ impl History {
             acknowledged: Vec::new(),
         };
         // Every member has met a leader, as one that an operator would choose has.
-        let (mut leader, mut term) = (0, Term(2));
+        let mut leader = 0;
+        let mut term = Term(2);
         history.begin_term(leader, term, random);
         history.voters = vec![history.voters[0].clone(); voters];
         history.old_image = history.voters[0].clone();
         // The first voter is the one that will be forced, and it may be down for a while.
-        let (steps, lost_at) = (random.below(150_usize), random.below(200_usize));
+        let steps = random.below(150_usize);
+        let lost_at = random.below(200_usize);
         let image_at = random.below(steps + 1);
         for step in 0..steps {
             let other = random.below(voters);

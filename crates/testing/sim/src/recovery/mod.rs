@@ -98,7 +98,8 @@ impl Survivor for Remains {
         if self.reads.is_some_and(|reads| self.served.replace(self.served.get() + 1) >= reads) {
             return Err(ReadError::Request("it has failed".to_owned()));
         }
-        let (after, entries) = (after.0 as usize, &self.log.entries);
+        let after = after.0 as usize;
+        let entries = &self.log.entries;
         let has = (self.pruned..=entries.len()).contains(&after);
         let term = || after.checked_sub(1).map_or(Term(0), |at| entries[at].term);
         Ok(has.then(|| (term(), entries[after..].iter().take(self.batch).cloned().collect())))
@@ -140,7 +141,8 @@ impl Recovery {
     fn create(&self, log: &Log, has_lost_entries: bool, random: &mut Random) -> Result<Image, Halt> {
         let disk = Disk::new(&Image::default());
         let (backend, mut stored) = self.open(&disk)?;
-        let (first, flushed) = (self.identity.founders.len(), random.below(log.committed + 1));
+        let first = self.identity.founders.len();
+        let flushed = random.below(log.committed + 1);
         let state = raft::HardState { term: log.last().0, vote: None, commit: Index(log.committed as u64) };
         stored.wal.append(Some(&state), &log.entries[first..]).and_then(|()| stored.wal.sync())?;
         apply_all(&backend, &mut stored.machine, &log.entries[..flushed])?;
@@ -157,7 +159,8 @@ impl Recovery {
     fn run(&self, disk: &Disk) -> Result<bool, Halt> {
         const NEVER_WAITS: &str = "a survivor responds at once";
         self.survivors.iter().for_each(|survivor| survivor.served.set(0));
-        let ((backend, mut stored), dir) = (self.open(disk)?, data_dir(disk));
+        let (backend, mut stored) = self.open(disk)?;
+        let dir = data_dir(disk);
         let mut tail = Tail::of(&backend, &mut stored)?;
         if self.recovery_kind == RecoveryKind::ForcedStart {
             let process = (&backend, &mut stored);
@@ -193,7 +196,8 @@ impl Recovery {
         for _ in 0..cuts {
             let disk = Disk::new(&image);
             self.run(&disk)?;
-            let (mut point, end) = (CrashPoint::new(&disk), random.below(disk.position() + 1));
+            let mut point = CrashPoint::new(&disk);
+            let end = random.below(disk.position() + 1);
             while point.position() < end && point.advance() {}
             let kept = Vec::from_iter((0..point.pending()).map(|_| random.below(2_u64) == 0));
             image = point.image(|change| kept[change]);
@@ -218,7 +222,8 @@ impl Recovery {
         pairs.sort_by_key(|pair| pair.mod_revision);
         let has_lease = shared.lessor.lock().stored().iter().any(|lease| lease.id.0 == LEASE);
         let keys = pairs.into_iter().map(|pair| pair.key.to_vec()).collect();
-        let (revision, compacted) = (shared.store.current_revision(), shared.store.compact_revision());
+        let revision = shared.store.current_revision();
+        let compacted = shared.store.compact_revision();
         Ok(State { keys, revision, compacted, has_lease })
     }
 }

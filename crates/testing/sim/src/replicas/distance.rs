@@ -91,17 +91,21 @@ pub fn run(seed: u64, distance: Distance) -> Result<Measures, String> {
             format!("the replica stays at entry {}: {problems:?}", replica.applied.get())
         });
     }
-    let (catch_up, sent) = (world.executor.now(), link.sent.get());
+    let catch_up = world.executor.now();
+    let sent = link.sent.get();
 
     let means = Rc::new(RefCell::new([Duration::ZERO; 2]));
     for number in 0..STEADY {
-        let (began, reads, writes) = (world.executor.now(), Rc::clone(&means), Rc::clone(&means));
+        let began = world.executor.now();
+        let reads = Rc::clone(&means);
+        let writes = Rc::clone(&means);
         replica.spawn(async move |replica| {
             read(&replica).await;
             reads.borrow_mut()[0] += (replica.now() - began) / STEADY;
         });
         replica.spawn(async move |replica| {
-            let (data, index) = (Bytes::from(number.to_string()), backlog + 1 + u64::from(number));
+            let data = Bytes::from(number.to_string());
+            let index = backlog + 1 + u64::from(number);
             write(&replica, data.clone()).await;
             replica.feed.wait_for(index).await;
             let is_in_order = replica.world.entry(index).data[..] == data;
@@ -117,6 +121,7 @@ pub fn run(seed: u64, distance: Distance) -> Result<Measures, String> {
     });
     world.executor.clear();
     world.processes.take();
-    let ([read, write], in_flight) = (means.take(), link.most_in_flight.get());
+    let [read, write] = means.take();
+    let in_flight = link.most_in_flight.get();
     world.failure.take().map_or(Ok(Measures { catch_up, sent, in_flight, read, write }), Err)
 }

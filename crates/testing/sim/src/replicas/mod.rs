@@ -178,7 +178,8 @@ pub fn change_of_source(seed: u64) -> Result<u64, String> {
 /// The first invariant that was broken.
 pub fn slow_link(seed: u64) -> Result<Duration, String> {
     let world = Rc::new(World { slow_link: Some(tokio::sync::Mutex::default()), ..World::new(seed, 1) });
-    let (replica, mut written) = (IMPOSTOR + 1, 0);
+    let replica = IMPOSTOR + 1;
+    let mut written = 0;
     let mut write = || {
         written += 1;
         world.commit(&Bytes::from(format!("steady {written}")));
@@ -211,7 +212,8 @@ pub fn slow_link(seed: u64) -> Result<Duration, String> {
 
 impl World {
     fn new(seed: u64, replicas: usize) -> World {
-        let (mut random, count) = (Random::new(seed), IMPOSTOR + 1 + replicas);
+        let mut random = Random::new(seed);
+        let count = IMPOSTOR + 1 + replicas;
         let machine = |number: usize| {
             let sources = match number.checked_sub(IMPOSTOR + 1) {
                 None => Vec::new(),
@@ -307,7 +309,8 @@ impl World {
 
     fn start(self: &Rc<Self>, number: usize) {
         let machine = &self.machines[number];
-        let (last, urls) = (machine.last.get(), machine.sources.iter().map(usize::to_string).collect());
+        let last = machine.last.get();
+        let urls = machine.sources.iter().map(usize::to_string).collect();
         let process = Rc::new(Process {
             world: Rc::clone(self),
             number,
@@ -340,7 +343,9 @@ impl World {
         while self.executor.now() < FAULTS {
             self.executor.sleep(self.between(0, 20_000_000 / count as u64)).await;
             let number = self.below(if self.below(2) == 0 { count } else { count.div_ceil(FAN_OUT) });
-            let (kind, lasts, world) = (self.below(3), self.between(100_000, 8_000_000), Rc::clone(&self));
+            let kind = self.below(3);
+            let lasts = self.between(100_000, 8_000_000);
+            let world = Rc::clone(&self);
             let lasts = lasts.min(FAULTS.saturating_sub(self.executor.now()));
             self.report.borrow_mut().faults += 1;
             self.executor.spawn(async move {
@@ -381,7 +386,8 @@ impl World {
 
 async fn read(process: &Process) {
     let (world, Some(upstream)) = (&process.world, &process.upstream) else { return };
-    let (number, committed) = (process.number, world.committed());
+    let number = process.number;
+    let committed = world.committed();
     if upstream.is_current(process.now()) {
         let due = world.log.borrow().partition_point(|(time, _)| *time + MAX_LAG < process.now()) as u64;
         world.require(process.applied.get() >= due, || {

@@ -108,7 +108,9 @@ impl Link for Process {
     }
 
     async fn send(&self, url: &str, request: Request, limit: Duration) -> Result<Response, Error> {
-        let (world, from, to) = (&self.world, self.number, url.parse().expect("a URL is a number"));
+        let world = &self.world;
+        let from = self.number;
+        let to = url.parse().expect("a URL is a number");
         let exchange = async {
             world.travel(from, to).await;
             let source =

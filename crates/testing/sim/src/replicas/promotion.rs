@@ -209,12 +209,14 @@ impl Process {
     }
 
     fn become_member(&self, incarnation: u64) {
-        let (world, State { lineage, writes }) = (&self.world, self.state());
+        let world = &self.world;
+        let State { lineage, writes } = self.state();
         world.require(world.promoted.replace(Some(self.number)).is_none(), "two replicas are promoted");
         world.require(writes == world.last().writes, "the promoted replica lacks writes");
         world.require(lineage.fence_number >= world.voided.get(), "a reverted promotion succeeds");
-        let (predecessor, fence_number, member) =
-            (lineage.incarnation, lineage.fence_number, apply::Member::default());
+        let predecessor = lineage.incarnation;
+        let fence_number = lineage.fence_number;
+        let member = apply::Member::default();
         let succession = Succession { predecessor, fence_number, incarnation, member, index: 0, term: 0 };
         let is_right = |state: &State| !succession.fits(&state.lineage) || state.writes == writes;
         world.require(
@@ -243,7 +245,8 @@ impl FenceHost for Process {
     }
 
     async fn change_fence(&self, change: ChangeFence) -> Result<(), FenceError> {
-        let (world, (sender, index)) = (Rc::clone(&self.world), tokio::sync::oneshot::channel());
+        let world = Rc::clone(&self.world);
+        let (sender, index) = tokio::sync::oneshot::channel();
         // A proposal outlives its process.
         self.world.executor.spawn(async move {
             world.pause(if world.below(5) == 0 { 500 } else { 20 }).await;

@@ -46,7 +46,8 @@ pub fn run(seed: u64) -> Result<(), String> {
     let mut world = World::new(machine, random).map_err(|failure| format!("the first start: {failure}"))?;
     world.machine.faults = Faults::Random;
     for (done, operation) in operations.iter().enumerate() {
-        let (sequence, layout) = (&operations[..=done], world.machine.layout);
+        let sequence = &operations[..=done];
+        let layout = world.machine.layout;
         world.operate(*operation).map_err(|failure| format!("{sequence:?} with {layout:?}: {failure}"))?;
     }
     Ok(())

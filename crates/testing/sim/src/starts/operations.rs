@@ -186,7 +186,8 @@ impl World {
     /// Checks the member, writes keys of which the database gets only some, and makes a backup.
     fn serve(&mut self) -> Result<(), Failure> {
         let mut keys = || Vec::from_iter((0..1 + self.random.below(3_u64)).map(|_| self.random.next_u64()));
-        let (flushed, logged) = (keys(), keys());
+        let flushed = keys();
+        let logged = keys();
         let (snapshot, revision) = self.with_member(|member| {
             member.put(&flushed)?;
             Ok((member.snapshot()?, member.revision()))

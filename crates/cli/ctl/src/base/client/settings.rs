@@ -100,7 +100,8 @@ pub(crate) async fn read(Call { flags, path, .. }: &mut Call) -> Result<Settings
         Ok(0) | Err(_) => usual,
         Ok(size) => size,
     };
-    let (send, recv) = (flags.int("max-request-bytes"), flags.int("max-recv-bytes"));
+    let send = flags.int("max-request-bytes");
+    let recv = flags.int("max-recv-bytes");
     let (user, password) = user(flags.text("user"), flags.text("password"), "Password: ", flags)?;
     let (tls, secure) = TlsFlags::of(flags).read()?;
     if recv > 0 && send > recv {

@@ -30,7 +30,9 @@ fn print(response: &Printable<'_>, hex: bool, out: &mut Printer) {
         Printable::Txn(response) => return txn(response, out),
         Printable::Watch(notice) => return watch(notice, out),
         Printable::Grant(response) => {
-            let (id, ttl, error) = (response.id, response.ttl, json_string(&response.error));
+            let id = response.id;
+            let ttl = response.ttl;
+            let error = json_string(&response.error);
             with_header(&response.header, &format!("\"ID\":{id},\"TTL\":{ttl},\"Error\":{error}"))
         }
         Printable::Revoke(_, response) => message("etcdserverpb.LeaseRevokeResponse", *response),
@@ -41,7 +43,9 @@ fn print(response: &Printable<'_>, hex: bool, out: &mut Printer) {
             let keys: Vec<String> =
                 response.keys.iter().map(|key| format!("\"{}\"", STANDARD.encode(key))).collect();
             let keys = if keys.is_empty() { "null".to_owned() } else { format!("[{}]", keys.join(",")) };
-            let (id, ttl, granted) = (response.id, response.ttl, response.granted_ttl);
+            let id = response.id;
+            let ttl = response.ttl;
+            let granted = response.granted_ttl;
             let fields = format!("\"id\":{id},\"ttl\":{ttl},\"granted-ttl\":{granted},\"keys\":{keys}");
             with_header(&response.header, &fields)
         }
@@ -62,7 +66,8 @@ fn print(response: &Printable<'_>, hex: bool, out: &mut Printer) {
                 "" => String::new(),
                 error => format!(",\"error\":{}", json_string(error)),
             };
-            let (endpoint, took) = (json_string(&one.endpoint), json_string(&one.took));
+            let endpoint = json_string(&one.endpoint);
+            let took = json_string(&one.took);
             format!("{{\"endpoint\":{endpoint},\"health\":{},\"took\":{took}{error}}}", one.healthy)
         })),
         Printable::Status(all) => list(all.iter().map(|(endpoint, status)| {
@@ -178,7 +183,8 @@ fn txn(response: &TxnResponse, out: &mut Printer) {
 
 /// Formats a message whose type has the full protobuf name `name`. With `hex`, member and cluster IDs are hexadecimal strings.
 fn members<M: Message>(name: &str, response: &M, hex: bool) -> String {
-    let (style, mut text) = (if hex { Style::GoWithHexIds } else { Style::Go }, Vec::new());
+    let style = if hex { Style::GoWithHexIds } else { Style::Go };
+    let mut text = Vec::new();
     Json { style, ..Json::of(name) }.write(response, &mut text);
     String::from_utf8(text).expect("JSON is UTF-8")
 }

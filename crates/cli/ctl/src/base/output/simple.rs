@@ -181,7 +181,9 @@ impl Page<'_> {
     }
 
     fn time_to_live(&mut self, response: &LeaseTimeToLiveResponse, keys: bool) {
-        let (id, ttl, granted) = (response.id, response.ttl, response.granted_ttl);
+        let id = response.id;
+        let ttl = response.ttl;
+        let granted = response.granted_ttl;
         if granted == 0 && ttl == -1 {
             return self.line(&format!("lease {id:016x} already expired"));
         }
@@ -220,7 +222,8 @@ impl Page<'_> {
         for (title, one) in [("KV Read:", Type::Read), ("KV Write:", Type::Write)] {
             self.line(title);
             for permission in permissions.iter().filter(|p| [one, Type::Readwrite].contains(&p.perm_type())) {
-                let (key, end) = (&permission.key, &permission.range_end);
+                let key = &permission.key;
+                let end = &permission.range_end;
                 self.text("\t");
                 if end.is_empty() {
                     self.add(key);

@@ -34,8 +34,10 @@ pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
     let to_revision =
         if revision_flag("to").text.is_empty() { 0 } else { revision_flag("to").revision(&cluster).await? };
     let request = DiffRequest { key, range_end, from_revision, to_revision, keys_only: false };
-    let (out, mut json) = (&mut Printer::new(), is_json.then(|| Json::of("cairnpb.Difference")));
-    let (has_values, objects) = (call.flags.is_set("values"), objects(&call));
+    let out = &mut Printer::new();
+    let mut json = is_json.then(|| Json::of("cairnpb.Difference"));
+    let has_values = call.flags.is_set("values");
+    let objects = objects(&call);
     point_in_time::differences(&cluster, request, |part| {
         for difference in part.iter().filter(|difference| scope.has(difference)) {
             if let Some(json) = &mut json {

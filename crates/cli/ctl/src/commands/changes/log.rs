@@ -111,7 +111,8 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
 
 /// The request for the selected changes, without its revisions.
 fn request(call: &Call, scope: &Scope) -> LogRequest {
-    let (selection, deletions_only) = (scope.selection.clone(), call.flags.is_set("deletions"));
+    let selection = scope.selection.clone();
+    let deletions_only = call.flags.is_set("deletions");
     let filter = (deletions_only || !selection.is_all()).then(|| LogFilter {
         deletions_only,
         excluded: selection.excluded.into_iter().map(Into::into).collect(),

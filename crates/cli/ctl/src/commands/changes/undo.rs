@@ -422,11 +422,13 @@ impl<'a> Undo<'a> {
             self.steps.iter().filter(|step| step.action.writes()).filter_map(|step| step.wanted.as_ref());
         let bytes: usize = written.map(|pair| pair.key.len() + pair.value.len() + ROW_OVERHEAD).sum();
         let member = self.cluster.send(StatusRequest {}).await.map_err(failure)?;
-        let (bytes, room) = (bytes as i64, (member.db_size_quota - member.db_size_in_use).max(0));
+        let bytes = bytes as i64;
+        let room = (member.db_size_quota - member.db_size_in_use).max(0);
         if bytes == 0 || member.db_size_quota <= 0 || bytes < room {
             return Ok(());
         }
-        let (bytes, room) = (human::size(bytes), human::size(room));
+        let bytes = human::size(bytes);
+        let room = human::size(room);
         let advice = "raise --quota-backend-bytes, or undo a narrower prefix. Do not compact: that destroys the old values";
         let message = format!(
             "nothing was done: the undo would write {bytes}, but only {room} of the database quota is free; \
@@ -491,7 +493,8 @@ impl<'a> Undo<'a> {
         self.steps.retain(|step| !self.overwritten.contains(&step.key));
         let mut named = Vec::new();
         for key in &self.overwritten {
-            let (before, after) = (self.read(key, 0).await?, self.wanted(key).await?);
+            let before = self.read(key, 0).await?;
+            let after = self.wanted(key).await?;
             named.extend(self.rules.step(Difference { before, after }));
         }
         objects::skip_terminating_versions(self.history(), &mut named, &self.rules).await?;
@@ -567,8 +570,10 @@ impl<'a> Undo<'a> {
 
     /// Writes the plan, and reports what was done. `shown` has the actions that the user has already seen; a key is listed again only if its action has changed.
     async fn run(mut self, shown: &BTreeMap<Bytes, Action>) -> Result<(), Failure> {
-        let (deletions, batch, resume, before) =
-            (self.deletions(), self.batch(), self.command(), self.written.clone());
+        let deletions = self.deletions();
+        let batch = self.batch();
+        let resume = self.command();
+        let before = self.written.clone();
         let Undo { steps, rules, written, .. } = &mut self;
         let progress = deletions.write(steps, rules, batch, written, Some(&resume)).await?;
         let sweeps_result = if progress.stop.is_none() { self.wait_for_sweeps().await } else { Ok(()) };
@@ -587,7 +592,9 @@ impl<'a> Undo<'a> {
         }
         self.print_text(&reverse)?;
         if let Some(Failure { message, code }) = progress.stop {
-            let (why, done, all) = (message.unwrap_or_default(), done.len() as i64, self.steps.len());
+            let why = message.unwrap_or_default();
+            let done = done.len() as i64;
+            let all = self.steps.len();
             let how_far = format!("{} of {}", human::number(done), human::count(all, "key", "keys"));
             return Err(Failure::new(
                 code,

@@ -42,8 +42,8 @@ impl Agreement {
                      Follow 'Members have different auth revisions' in docs/reference/corruption.md."
                 }
             };
-            let (name, text) =
-                ("cluster".to_owned(), format!("{difference}. {next_step}").replacen("the", "The", 1));
+            let name = "cluster".to_owned();
+            let text = format!("{difference}. {next_step}").replacen("the", "The", 1);
             findings.push(Finding { kind: Kind::Disagreement, name, endpoint: String::new(), text });
         }
         Agreement {

@@ -227,7 +227,8 @@ async fn reach(cluster: &Cluster, scan: &Scan) -> (Vec<Member>, CheckResult) {
 }
 
 async fn read_member(cluster: &Cluster, name: &str, link: Link) -> Result<Member, String> {
-    let (before, started) = (millis(), Instant::now());
+    let before = millis();
+    let started = Instant::now();
     let overview = link.overview().await.map_err(reason)?;
     let took = i64::try_from(started.elapsed().as_millis()).unwrap_or(i64::MAX);
     let clock = (overview.clock - before - took / 2, took / 2 + 1);
@@ -261,7 +262,9 @@ impl WriteChecks<'_> {
     /// Writes through each member, and reads through all.
     async fn reads(&self, members: &[&Member], lease: i64) -> CheckResult {
         let key = format!("{}reads", self.prefix);
-        let (mut seen, mut wrong, mut is_old) = (0, Vec::new(), false);
+        let mut seen = 0;
+        let mut wrong = Vec::new();
+        let mut is_old = false;
         for round in 0..ROUNDS {
             for writer in members {
                 let value = format!("{round} {}", writer.name);
@@ -399,7 +402,8 @@ fn syncs(members: &[&Member]) -> CheckResult {
 
 /// Formats each member's 99th percentile of WAL syncs, given in seconds, beside the target. Missing the target does not fail the check; only a problem that the member itself reports does.
 fn describe_syncs(p99s: &[(&str, f64)]) -> String {
-    let (mut each, mut slow) = (Vec::new(), Vec::new());
+    let mut each = Vec::new();
+    let mut slow = Vec::new();
     for &(name, seconds) in p99s {
         let millis = (seconds * 1e3).ceil();
         each.push(format!("{millis:.0} ms on {name}"));
@@ -418,7 +422,8 @@ fn describe_syncs(p99s: &[(&str, f64)]) -> String {
 fn clocks(members: &[&Member]) -> CheckResult {
     let slowest = members.iter().min_by_key(|member| member.clock.0);
     let fastest = members.iter().max_by_key(|member| member.clock.0);
-    let (mut seen, mut wrong) = (String::new(), Vec::new());
+    let mut seen = String::new();
+    let mut wrong = Vec::new();
     if let (Some(slow), Some(fast)) = (slowest, fastest) {
         let apart = fast.clock.0 - slow.clock.0;
         let uncertainty = fast.clock.1 + slow.clock.1;
@@ -437,7 +442,9 @@ fn clocks(members: &[&Member]) -> CheckResult {
 async fn certificates(call: &Call, members: &[Member]) -> CheckResult {
     let presented = join_all(members.iter().map(|member| member.link.client.certificate_end())).await;
     let uses_tls = presented.iter().any(Option::is_some);
-    let (mut served, mut known, mut unreported) = (Vec::new(), Vec::new(), Vec::new());
+    let mut served = Vec::new();
+    let mut known = Vec::new();
+    let mut unreported = Vec::new();
     for (Member { name, overview, .. }, presented) in members.iter().zip(presented) {
         let reported = overview.certificates.as_ref().map_or(&[][..], |all| &all.expiries);
         served.extend(reported.iter().map(|one| (one.time, format!("{} on {name}", one.description))));

@@ -26,8 +26,11 @@ const POLL: Duration = Duration::from_millis(50);
 const BACKUPS_RETRY: Duration = Duration::from_secs(3);
 
 pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
-    let (action, force, wanted) = (action(&call)?, call.flags.is_set("force"), wanted_cluster(&call)?);
-    let (intent, drop_writes) = (intent(&call)?, call.flags.is_set("drop-writes"));
+    let action = action(&call)?;
+    let force = call.flags.is_set("force");
+    let wanted = wanted_cluster(&call)?;
+    let intent = intent(&call)?;
+    let drop_writes = call.flags.is_set("drop-writes");
     let (settings, output) = call.settings().await?;
     let is_json = output.is_json("replica promote")?;
     let mut scanner = ClusterScanner::new(&call, settings.clone());
@@ -41,7 +44,8 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
         _ => return Err(Failure::args("--endpoints must name exactly one replica".to_owned())),
     };
     // A login needs a quorum, so the client does not log in. The request carries the password, and the replica checks it itself.
-    let (user, password) = (settings.user.clone(), settings.password.clone());
+    let user = settings.user.clone();
+    let password = settings.password.clone();
     let report = |_: &FailedAttempt<'_>| {};
     let settings = Settings {
         user: String::new(),
@@ -256,7 +260,8 @@ fn prompt_for_intent() -> Result<Intent, Failure> {
 }
 
 fn describe(action: Action, response: &PromoteReplicaResponse) -> String {
-    let (name, revision) = (human::one_line(&response.name), response.header.unwrap_or_default().revision);
+    let name = human::one_line(&response.name);
+    let revision = response.header.unwrap_or_default().revision;
     let Promotion { is_planned, last_revision, age, first_revision, peer_urls, is_failover } =
         match (action, &response.promotion) {
             (Action::Get, _) => return format!("{name} has revision {revision}. Nothing was changed."),

@@ -34,7 +34,8 @@ pub(super) async fn examine(settings: &Settings, rows: &mut [ServerRow]) -> Opti
         urls.into_iter().map(async |url| (url, timeout(LIMIT, client::explain(settings, url)).await));
     let results = BTreeMap::from_iter(join_all(attempts).await);
 
-    let (mut unusable, mut unresponsive) = (BTreeMap::new(), Vec::new());
+    let mut unusable = BTreeMap::new();
+    let mut unresponsive = Vec::new();
     for Replica { id, name, client_urls, .. } in tried {
         let own = Vec::from_iter(client_urls.iter().map(|url| &results[url]));
         if own.contains(&&Ok(None)) {

@@ -277,7 +277,8 @@ fn span(seconds: i64) -> String {
 fn round_trips(servers: &[ServerRow], is_terminal: bool) -> String {
     const FAR: i64 = 10_000;
     let millis = |micros: i64| format!("{:.1}", micros as f64 / 1e3);
-    let (mut times, mut lines) = (BTreeSet::new(), String::new());
+    let mut times = BTreeSet::new();
+    let mut lines = String::new();
     for from in servers {
         let links = servers.iter().filter_map(|to| {
             let peer = to
@@ -318,13 +319,16 @@ fn backups(servers: &[ServerRow]) -> String {
 
 /// What can be restored, and whether a drill has proved it.
 fn restorable(backup: &Backup) -> String {
-    let (to, size) = (Time::local(backup.time), human::size(backup.size));
+    let to = Time::local(backup.time);
+    let size = human::size(backup.size);
     let drill = match backup.drill_time {
         _ if backup.has_drill_failed => "the last restore drill failed".to_owned(),
         0 => "no restore drill yet".to_owned(),
         time => format!("restore drill passed {} ago", time_since(time)),
     };
-    let (from, first, last) = (Time::local(backup.oldest_time), backup.oldest_revision, backup.revision);
+    let from = Time::local(backup.oldest_time);
+    let first = backup.oldest_revision;
+    let last = backup.revision;
     format!("\nBackups: from {from} to {to}\n  revisions {first} to {last}; size {size}; {drill}\n")
 }
 
@@ -493,7 +497,8 @@ mod tests {
 
     #[test]
     fn five_healthy_members_fit_a_terminal_of_24_lines_and_80_columns() {
-        let (time, size) = (point_in_time::now() - 4_000, 900 << 20);
+        let time = point_in_time::now() - 4_000;
+        let size = 900 << 20;
         let backup = Backup {
             time,
             revision: 12_345_678,

@@ -235,7 +235,8 @@ async fn remove(mut call: Call) -> Result<(), Failure> {
     if user.is_empty() {
         return Ok(());
     }
-    let (user, role) = (human::one_line(&user), plan::role(&name));
+    let user = human::one_line(&user);
+    let role = plan::role(&name);
     output::line(&format!("User {user} and role {role} still exist, but the user can no longer compact."))
 }
 

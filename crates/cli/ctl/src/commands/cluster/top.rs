@@ -278,7 +278,9 @@ impl Page<'_> {
     async fn read(&self, members: &mut [ServerLink]) -> Result<Merged, Failure> {
         let links = members.iter().filter_map(|member| member.link.as_ref().ok());
         let results = self.cluster.gather(links.map(|link| link.send(self.request.clone()))).await;
-        let (mut responses, mut budgets, mut refusal) = (Vec::new(), Budgets::default(), None);
+        let mut responses = Vec::new();
+        let mut budgets = Budgets::default();
+        let mut refusal = None;
         for (member, result) in members.iter_mut().filter(|member| member.link.is_ok()).zip(results) {
             match result.unwrap_or(Err(crate::base::client::Error::Late)) {
                 Ok(response) if response.prefix != self.request.prefix => {

@@ -57,7 +57,8 @@ pub(super) async fn du(mut call: Call) -> Result<(), Failure> {
     let fetch_page = async |from| cluster.send(UsageRequest { from, ..request.clone() }).await;
     let mut all = pages(fetch_page, |_| false).await?;
     let total = all.total.clone().unwrap_or_default();
-    let (rest, rows) = (outside(&total, &all.parts), all.parts.len());
+    let rest = outside(&total, &all.parts);
+    let rows = all.parts.len();
     if limit > 0 {
         all.parts.sort_by_key(|part| Reverse(part.bytes + part.old_bytes));
         all.parts.truncate(limit as usize);
@@ -133,7 +134,8 @@ pub(super) async fn find(mut call: Call) -> Result<(), Failure> {
     let mut table = Table::new(&["size", " key"]);
     table.rows = all.parts.iter().map(|key| vec![human::size(key.bytes), human::key(&key.name)]).collect();
     show(&cluster, &table, &all)?;
-    let (part, prefix) = (human::key(&part), (!prefix.is_empty()).then(|| human::key(&prefix)));
+    let part = human::key(&part);
+    let prefix = (!prefix.is_empty()).then(|| human::key(&prefix));
     match (all.parts.is_empty(), prefix) {
         (true, None) => eprintln!("No key contains {part}."),
         (true, Some(prefix)) => {
@@ -149,7 +151,8 @@ pub(super) async fn find(mut call: Call) -> Result<(), Failure> {
 
 /// The usage in `total` that lies outside of all `folders`. In `folders`, each folder must come before its subfolders.
 fn outside(total: &Usage, folders: &[Usage]) -> Usage {
-    let (mut rest, mut top) = (total.clone(), None::<&Bytes>);
+    let mut rest = total.clone();
+    let mut top = None::<&Bytes>;
     for folder in folders {
         if top.is_none_or(|top| !folder.name.starts_with(top)) {
             top = Some(&folder.name);

@@ -65,7 +65,9 @@ async fn now(mut call: Call) -> Result<(), Failure> {
     }
     let BackUpResponse { name, backup, .. } = response.map_err(failure)?;
     let backup = backup.unwrap_or_default();
-    let (time, revision, size) = (backup.time, backup.revision, backup.size);
+    let time = backup.time;
+    let revision = backup.revision;
+    let size = backup.size;
     output::line(&match is_json {
         true => {
             format!(r#"{{"name":{},"time":{time},"revision":{revision},"size":{size}}}"#, json_string(&name))

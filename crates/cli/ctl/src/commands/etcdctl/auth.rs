@@ -25,7 +25,8 @@ pub(crate) async fn enable(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::args("auth enable command does not accept any arguments"));
     }
     let connected = call.connect().await?;
-    let (user, password) = (&connected.settings.user, &connected.settings.password);
+    let user = &connected.settings.user;
+    let password = &connected.settings.password;
     let root = || "root".to_owned();
     while let Err(error) = connected.send(AuthEnableRequest {}).await {
         if error.is(api::Error::RootUserNotExist) && user == "root" && !password.is_empty() {

@@ -94,7 +94,8 @@ async fn clients(settings: &Settings, count: usize) -> Result<Vec<Client>, Failu
 
 /// Checks that there are no keys below the prefix, since cleaning up deletes them.
 async fn check_unused(client: &Client, prefix: &str, command: &str) -> Result<(), Failure> {
-    let (key, range_end) = (Bytes::from(prefix.to_owned()), prefix_end(prefix.as_bytes()));
+    let key = Bytes::from(prefix.to_owned());
+    let range_end = prefix_end(prefix.as_bytes());
     let request = RangeRequest { key, range_end, limit: 1, ..RangeRequest::default() };
     if client.call(request, Some(Until::now() + DURATION)).await?.kvs.is_empty() {
         return Ok(());
@@ -128,7 +129,8 @@ async fn write(clients: &[Client], requests: mpsc::Receiver<PutRequest>) -> Writ
 /// Deletes the keys, and then compacts and defragments if `--auto-compact` and `--auto-defrag` are set.
 async fn clean_up(client: &Client, settings: &Settings, prefix: &str, call: &Call) -> Result<(), Failure> {
     let until = || Some(Until::now() + CLEANUP_TIMEOUT);
-    let (key, range_end) = (Bytes::from(prefix.to_owned()), prefix_end(prefix.as_bytes()));
+    let key = Bytes::from(prefix.to_owned());
+    let range_end = prefix_end(prefix.as_bytes());
     let deleted = client.call(DeleteRangeRequest { key, range_end, prev_kv: false }, until()).await?;
     if call.flags.is_set("auto-compact") {
         let revision = deleted.header.map_or(0, |header| header.revision);
@@ -174,7 +176,8 @@ pub(crate) async fn perf(mut call: Call) -> Result<(), Failure> {
     let writes = Writes { prefix: prefix.clone(), key: 256, value: 1024 };
     let start = Instant::now();
     let sending = async move {
-        let (mut sent, mut seconds) = (0_u32, 0);
+        let mut sent = 0_u32;
+        let mut seconds = 0;
         while start.elapsed() < DURATION {
             let due = start + Duration::from_secs_f64(f64::from(sent) / load.rate as f64);
             if due > Instant::now() {
@@ -215,7 +218,8 @@ pub(crate) async fn perf(mut call: Call) -> Result<(), Failure> {
 
 /// Prints whether the throughput and the latencies pass the check. `rate` and `wanted` are in writes per second.
 fn print_result(stats: &WriteStats, rate: f64, wanted: f64) -> Result<(), Failure> {
-    let (slowest, deviation) = (stats.slowest(), stats.deviation());
+    let slowest = stats.slowest();
+    let deviation = stats.deviation();
     let mut good = print_errors(stats)?;
     let mut print_result = |passes: bool, pass: String, fail: String| {
         good &= passes;

@@ -250,7 +250,8 @@ pub(crate) async fn lock(mut call: Call) -> Result<(), Failure> {
     let Some((name, run)) = call.args.split_first() else {
         return Err(Failure::args("lock takes a lock name argument and an optional command to execute"));
     };
-    let (name, run) = (name.clone(), run.to_vec());
+    let name = name.clone();
+    let run = run.to_vec();
     let ttl = call.flags.int("ttl");
     let connected = call.connect_waiting().await?;
     let client = &connected.client;

@@ -119,7 +119,8 @@ async fn check_health(client: &Client, until: Until) -> (Option<std::time::Durat
 
 pub(crate) async fn status(mut call: Call) -> Result<(), Failure> {
     let (settings, output) = call.settings().await?;
-    let (mut all, mut failed) = (Vec::new(), false);
+    let mut all = Vec::new();
+    let mut failed = false;
     for endpoint in endpoints(&call, &settings).await? {
         let client = call.client(&settings.at(&endpoint)).await?;
         match client.call(StatusRequest {}, Some(Until::now() + call.timeout())).await {
@@ -137,7 +138,8 @@ pub(crate) async fn status(mut call: Call) -> Result<(), Failure> {
 pub(crate) async fn hashkv(mut call: Call) -> Result<(), Failure> {
     let (settings, output) = call.settings().await?;
     let revision = call.flags.int("rev");
-    let (mut all, mut last) = (Vec::new(), None);
+    let mut all = Vec::new();
+    let mut last = None;
     for endpoint in endpoints(&call, &settings).await? {
         let client = call.client(&settings.at(&endpoint)).await?;
         match client.call(HashKvRequest { revision }, Some(Until::now() + call.timeout())).await {

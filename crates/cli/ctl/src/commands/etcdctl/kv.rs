@@ -129,7 +129,8 @@ pub(crate) fn get_request(args: &[String], flags: &Flags) -> Result<RangeRequest
     for (min, max, what) in
         [("min-create-rev", "max-create-rev", "Create"), ("min-mod-rev", "max-mod-rev", "Mod")]
     {
-        let (min, max) = (flags.int(min), flags.int(max));
+        let min = flags.int(min);
+        let max = flags.int(max);
         if max > 0 && min > max {
             return Err(bad(format!("getMin{what}Rev(={min}) > getMax{what}Rev(={max})")));
         }

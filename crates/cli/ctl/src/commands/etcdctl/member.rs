@@ -122,7 +122,8 @@ pub(crate) async fn add(mut call: Call) -> Result<(), Failure> {
 
 /// Runs `member remove`. With `--if-exists`, an unknown member is not an error, so that a script can be repeated.
 pub(crate) async fn remove(mut call: Call) -> Result<(), Failure> {
-    let (word, may_be_gone) = (argument(&call)?, call.flags.is_set("if-exists"));
+    let word = argument(&call)?;
+    let may_be_gone = call.flags.is_set("if-exists");
     let (connected, id) = connect_for(&mut call, &word).await?;
     let id = match id {
         None if may_be_gone => {
@@ -139,7 +140,8 @@ pub(crate) async fn remove(mut call: Call) -> Result<(), Failure> {
 }
 
 pub(crate) async fn update(mut call: Call) -> Result<(), Failure> {
-    let (word, peer_ur_ls) = (argument(&call)?, peer_urls(&call)?);
+    let word = argument(&call)?;
+    let peer_ur_ls = peer_urls(&call)?;
     let (connected, id) = connect_for(&mut call, &word).await?;
     let id = id.ok_or_else(|| unknown(&call, &word))?;
     let response = connected.send(MemberUpdateRequest { id, peer_ur_ls }).await?;

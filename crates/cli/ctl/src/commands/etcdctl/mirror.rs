@@ -146,7 +146,8 @@ impl Mirror {
             if let Some(error) = notice.error {
                 return Err(Failure::new(ERROR, error));
             }
-            let (mut requests, mut last) = (Vec::new(), 0);
+            let mut requests = Vec::new();
+            let mut last = 0;
             for event in notice.events {
                 let kind = event.r#type();
                 let Some(kv) = event.kv else { continue };

@@ -97,7 +97,8 @@ pub(crate) async fn revoke_permission(mut call: Call) -> Result<(), Failure> {
 /// The range of a permission, from arguments and flags.
 fn range(args: &[String], flags: &Flags) -> Result<(Bytes, Bytes), Failure> {
     let open = Bytes::from_static(b"\0");
-    let (is_prefix, from_key) = (flags.is_set("prefix"), flags.is_set("from-key"));
+    let is_prefix = flags.is_set("prefix");
+    let from_key = flags.is_set("from-key");
     let both = || Failure::args("--from-key and --prefix flags are mutually exclusive");
     let key = text::bytes(&args[0]);
     if key.is_empty() {

@@ -111,7 +111,10 @@ async fn download(client: &Client, endpoint: &str, file: &mut dyn Write) -> Resu
     let mut pieces = opening.await.map_err(|error: Error| error.to_string())?;
     info("fetching snapshot", &[("endpoint", Field::Text(endpoint))]);
     let failed = |error: &io::Error| format!("could not write snapshot: {}", system_words(error));
-    let (mut size, mut version, mut digest, mut tail) = (0_u64, String::new(), Digest::default(), Vec::new());
+    let mut size = 0_u64;
+    let mut version = String::new();
+    let mut digest = Digest::default();
+    let mut tail = Vec::new();
     let mut progress = Progress { drawn: None };
     while let Some(piece) = next(&mut pieces).await? {
         file.write_all(&piece.blob).map_err(|error| failed(&error))?;

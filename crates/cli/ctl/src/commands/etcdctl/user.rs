@@ -91,7 +91,8 @@ pub(crate) async fn grant_role(mut call: Call) -> Result<(), Failure> {
     let [user, role] = &call.args[..] else {
         return Err(Failure::args("user grant command requires user name and role name as its argument"));
     };
-    let (user, role) = (user.clone(), role.clone());
+    let user = user.clone();
+    let role = role.clone();
     let connected = call.connect_waiting().await?;
     let request = AuthUserGrantRoleRequest { user: user.clone(), role: role.clone() };
     let response = connected.send(request).await?;
@@ -102,7 +103,8 @@ pub(crate) async fn revoke_role(mut call: Call) -> Result<(), Failure> {
     let [user, role] = &call.args[..] else {
         return Err(Failure::args("user revoke-role requires user name and role name as its argument"));
     };
-    let (user, role) = (user.clone(), role.clone());
+    let user = user.clone();
+    let role = role.clone();
     let connected = call.connect_waiting().await?;
     let request = AuthUserRevokeRoleRequest { name: user.clone(), role: role.clone() };
     let response = connected.send(request).await?;

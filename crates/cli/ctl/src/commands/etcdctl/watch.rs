@@ -197,7 +197,8 @@ async fn interactive(mut call: Call, env_range: &EnvRange) -> Result<(), Failure
                 Ok((watch, run)) => {
                     let progress = Arc::new(Notify::new());
                     watches.push(Arc::clone(&progress));
-                    let (failed, output) = (failed.clone(), connected.output);
+                    let failed = failed.clone();
+                    let output = connected.output;
                     tokio::spawn(async move {
                         if let Err(failure) = follow(watch, output, &run, Some(progress)).await {
                             let _ = failed.send(failure);

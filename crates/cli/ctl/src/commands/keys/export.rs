@@ -30,7 +30,8 @@ pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
     }
     let mut meter = Meter::new("Exporting");
     let mut total = None;
-    let (out, mut done) = (&mut Printer::new(), 0);
+    let out = &mut Printer::new();
+    let mut done = 0;
     loop {
         let page = match pages.read().await {
             Ok(Some(page)) => page,

@@ -34,7 +34,8 @@ pub(super) async fn get(mut call: Call) -> Result<(), Failure> {
         // A learner refuses linearizable reads, but it has just confirmed with a quorum that it is up to date.
         request.serializable = cluster.link().is_learner();
     }
-    let (client, until) = (cluster.link().client, Some(Instant::now() + cluster.timeout));
+    let client = cluster.link().client;
+    let until = Some(Instant::now() + cluster.timeout);
     let connected = Connected {
         client,
         output: cluster.output,

@@ -224,7 +224,8 @@ impl<'a> Import<'a> {
         if !self.decisions.iter().any(is_listed) {
             return Ok(());
         }
-        let (mut decisions, mut out) = (self.decisions.iter(), Printer::new());
+        let mut decisions = self.decisions.iter();
+        let mut out = Printer::new();
         for part in self.source.parts() {
             let listed = part?.into_iter().zip(&mut decisions).filter(|(_, decision)| is_listed(decision));
             listed.for_each(|(entry, decision)| {

@@ -60,7 +60,8 @@ pub(super) async fn list(mut call: Call) -> Result<(), Failure> {
         response = pages.read().await;
     }
     let mut table = Table::new(&[" name", "size", "ttl", " value"]);
-    let (mut out, mut is_empty) = (Printer::new(), true);
+    let mut out = Printer::new();
+    let mut is_empty = true;
     loop {
         let mut entries = match response {
             Ok(Some(page)) => entries(page.kvs, &prefix, &separator),

@@ -81,7 +81,8 @@ fn a_lost_machine_is_replaced_without_the_share() {
 
 #[test]
 fn an_unfinished_creation_fails_until_create_finishes_it() {
-    let (mut events, mut unfinished) = (Model::new(3, 0), 0);
+    let mut events = Model::new(3, 0);
+    let mut unfinished = 0;
     events.apply().unwrap();
     for event in 1..=events.events {
         for fault in [Fault::LostLock, Fault::EarlyFailure, Fault::LateFailure] {
@@ -103,7 +104,8 @@ fn an_unfinished_creation_fails_until_create_finishes_it() {
 fn a_user_is_revoked_at_all_machines_that_do_not_fail() {
     let healthy = running(3, 1);
     for (failing, job) in (1..15).flat_map(|failing| (0..4).map(move |job| (failing, job))) {
-        let (mut model, hosts) = (healthy.clone(), Vec::from_iter(healthy.nodes.keys()));
+        let mut model = healthy.clone();
+        let hosts = Vec::from_iter(healthy.nodes.keys());
         let is_full = |host: &&String| {
             hosts.iter().position(|one| one == host).is_some_and(|at| failing >> at & 1 == 1)
         };

@@ -73,7 +73,8 @@ impl Model {
 
     pub(super) fn start(&mut self, host: &str) {
         self.now += 1;
-        let (id, node) = (self.now, self.node(host));
+        let id = self.now;
+        let node = self.node(host);
         let Machine { config, binary, process, .. } = &mut node.machine;
         let exits =
             value(&config.variables, "ETCD_LOG_LEVEL") == "exits" || binary.as_deref() == Some("exits");
@@ -100,7 +101,8 @@ impl Model {
 
     fn are_linked(&self, one: &str, other: &str) -> bool {
         let accepts = |one: &str, other: &str| {
-            let (own, theirs) = (&self.nodes[one].machine.config.tls[1], &self.nodes[other].machine.config);
+            let own = &self.nodes[one].machine.config.tls[1];
+            let theirs = &self.nodes[other].machine.config;
             own.cas.contains(theirs.tls[1].issuer.as_ref().unwrap())
                 && !own.revoked.as_ref().unwrap().contains(&theirs.digests["peer.crt"])
         };
@@ -133,8 +135,8 @@ impl Model {
                 .filter(|host| self.runs(host) && self.nodes[*host].machine.data == Data::None)
                 .cloned(),
         ) {
-            let (served, listed) =
-                (self.served(), Hosts::from_iter(self.setting(&host, JOIN).split(',').map(str::to_owned)));
+            let served = self.served();
+            let listed = Hosts::from_iter(self.setting(&host, JOIN).split(',').map(str::to_owned));
             let is_initial_member = |one: &String| {
                 self.runs(one)
                     && self.nodes[one].machine.data == Data::None
@@ -200,7 +202,8 @@ impl Model {
         if matches!(failure, Some(Fault::EarlyFailure)) {
             return Err("a command has failed".to_owned());
         }
-        let (served, voters) = (self.served(), self.voters.clone());
+        let served = self.served();
+        let voters = self.voters.clone();
         change(self, failure.is_none());
         let is_restarted = self.voters.contains(host) && served.contains(host) && !self.runs(host);
         assert!(
@@ -242,8 +245,10 @@ impl Model {
     fn change(&mut self, action: Action, host: &str, seen: &Machine, finishes: bool) {
         assert!(self.sessions.contains(host), "{host} is not locked");
         assert!(!self.nodes[host].is_unfit, "{host} cannot work");
-        let (goal, old) = (&self.operator.goal, self.nodes[host].machine.config.clone());
-        let (wanted, mut new) = (&goal.configs[host], old.clone());
+        let goal = &self.operator.goal;
+        let old = self.nodes[host].machine.config.clone();
+        let wanted = &goal.configs[host];
+        let mut new = old.clone();
         match action {
             Action::Certificates => {
                 for name in wanted.new_certificates(&old) {
@@ -277,10 +282,8 @@ impl Model {
             );
         }
         let installs = action.starts() && action != Action::Restart;
-        let (binary, restarts) = (
-            goal.new_package(seen).filter(|_| installs && finishes).map(|one| one.binary.clone()),
-            action.restarts(goal, host, seen),
-        );
+        let binary = goal.new_package(seen).filter(|_| installs && finishes).map(|one| one.binary.clone());
+        let restarts = action.restarts(goal, host, seen);
         let node = self.node(host);
         (node.earlier, node.machine.config, node.machine.binary) = (old, new, binary.or(seen.binary.clone()));
         node.machine.is_enabled |= finishes && !action.is_reloaded() && action != Action::Upgrade;

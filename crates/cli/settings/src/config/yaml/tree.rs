@@ -215,7 +215,8 @@ fn hide_tags_before_commas(text: &str) -> String {
     let mut hidden = String::with_capacity(text.len());
     for word in text.split_inclusive(char::is_whitespace) {
         // A verbatim tag such as `!<tag:yaml.org,2002:str>` may contain commas.
-        let (comma, after_verbatim) = (word.rfind(','), word.rfind(">,"));
+        let comma = word.rfind(',');
+        let after_verbatim = word.rfind(">,");
         for (at, letter) in word.char_indices() {
             let end = if word[at..].starts_with("!<") { after_verbatim } else { comma };
             match letter == '!' && end.is_some_and(|end| at < end) {

@@ -16,7 +16,9 @@ fn cluster(letters: &str) -> (Cluster, View) {
     let mut cluster = Cluster::default();
     let mut view = View { leader: 1, committed: Index(10), learner_limit: 2, ..View::default() };
     for (id, letter) in (1..).zip(letters.chars()) {
-        let (name, peer_urls, is_learner) = (format!("m{id}"), vec![url(id)], letter == 'L');
+        let name = format!("m{id}");
+        let peer_urls = vec![url(id)];
+        let is_learner = letter == 'L';
         cluster.members.insert(id, Member { id, name, peer_urls, is_learner, ..Member::default() });
         let connected_for = match letter {
             '-' => None,

@@ -207,7 +207,8 @@ fn reach_counts_before_speed_and_only_a_certain_gain_counts() {
 
 #[test]
 fn a_bad_link_that_follows_the_leader_does_not_keep_it_moving() {
-    let (poll, mut escapes) = (with_links([Quality::Good, Quality::Bad, Quality::Good]), Escapes::default());
+    let poll = with_links([Quality::Good, Quality::Bad, Quality::Good]);
+    let mut escapes = Escapes::default();
     let mut moves = |seconds: std::ops::Range<u64>| {
         let moves = |second: &u64| {
             escapes.add(&poll, Duration::from_secs(*second)).pop().inspect(|_| escapes.back_off()).is_some()

@@ -30,7 +30,8 @@ pub(super) fn reached(member: &Member, who: &str) -> Problem {
 
 /// Explains how writes resume once there is room. Each member clears only its own alarm, and any alarm stops all writes, so all alarms are considered.
 fn resumption(member: &Member) -> String {
-    let (cluster, alarms) = (member.cluster(), member.alarms());
+    let cluster = member.cluster();
+    let alarms = member.alarms();
     // Removed members are ignored, because any member clears their alarms. A replica ignores all members, because it has no connections that show their state.
     let is_peer =
         |id: &u64| *id != member.id() && cluster.members.contains_key(id) && !member.replication.is_replica();
@@ -63,8 +64,10 @@ pub(super) fn nearly_reached(member: &Member) -> Option<Problem> {
 
 /// Gives a problem the step that brings the database below `goal` percent of its quota.
 fn make_room(member: &Member, problem: Problem, goal: u64) -> Problem {
-    let (store, cluster) = (member.store(), member.cluster());
-    let (revision, compacted) = (store.current_revision(), store.compact_revision());
+    let store = member.store();
+    let cluster = member.cluster();
+    let revision = store.current_revision();
+    let compacted = store.compact_revision();
     // While space is short, the real compaction follows the highest floor, whatever the other floors and --keep-history ask for.
     let follows_floor = compacted < revision && cluster.tenancy.highest_floor() >= revision;
     let sizes = store.sizes(&KeyRange::all());
@@ -80,7 +83,8 @@ fn make_room(member: &Member, problem: Problem, goal: u64) -> Problem {
     let used = percent(member.backend().size_in_use(), member.quota());
     let compaction_suffices = used.saturating_mul(sizes.bytes) < goal.saturating_mul(sizes.version_bytes);
     if compacted < revision && compaction_suffices {
-        let (old, command) = (binary_size(sizes.old_bytes()), format!("cairn compact {revision}"));
+        let old = binary_size(sizes.old_bytes());
+        let command = format!("cairn compact {revision}");
         let effect = match cluster.tenancy.defers_compaction() {
             true => format!(
                 "frees up to {old} of old versions, including as much kept history and tenant history as needed"

@@ -22,7 +22,8 @@ pub(super) async fn receive(budget: Budget, client: admission::Client, mut body:
     else {
         return Status::resource_exhausted("");
     };
-    let (mut upload, mut value) = (crate::Upload::new(budget, client.connection, &permit), Vec::new());
+    let mut upload = crate::Upload::new(budget, client.connection, &permit);
+    let mut value = Vec::new();
     while let Some(Ok(frame)) = body.frame().await {
         upload.progress(frame.data_ref().unwrap().len());
         value.extend_from_slice(frame.data_ref().unwrap());
@@ -59,7 +60,8 @@ async fn burst(clients: &mut [SendRequest<Bytes>], count: usize, link: Link) -> 
     let calls = (0..count * clients.len()).map(|at| begin(&mut clients[at / count], "/upload"));
     let (responses, mut streams): (Vec<_>, VecDeque<_>) =
         calls.map(|(response, stream)| (response, (stream, VALUE.clone()))).unzip();
-    let (began, mut skipped) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut skipped = 0;
     while let Some((mut stream, mut rest)) = streams.pop_front() {
         assert!(began.elapsed() < 1_000 * SECOND, "the uploads block each other");
         if std::future::poll_fn(|context| stream.poll_reset(context)).now_or_never().is_some() {
@@ -90,7 +92,8 @@ async fn burst(clients: &mut [SendRequest<Bytes>], count: usize, link: Link) -> 
 #[tokio::test(start_paused = true)]
 async fn requests_that_wait_do_not_block_a_proxy() {
     for connections in [1, 20] {
-        let (budget, began) = (budget_with(20 * MIB), Instant::now());
+        let budget = budget_with(20 * MIB);
+        let began = Instant::now();
         let mut clients = futures_util::future::join_all((0..connections).map(|_| client_of(&budget))).await;
         assert_eq!(burst(&mut clients, 20 / connections, Link::Proxy).await, (20, 0));
         assert!(
@@ -104,7 +107,8 @@ async fn requests_that_wait_do_not_block_a_proxy() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_that_block_a_proxy_are_refused_only_beyond_the_free_memory() {
-    let (budget, began) = (budget_with(70 * MIB), Instant::now());
+    let budget = budget_with(70 * MIB);
+    let began = Instant::now();
     let (done, refused) = burst(&mut [client_of(&budget).await], 30, Link::Proxy).await;
     assert!((14..=16).contains(&done) && done + refused == 30, "{done} done, {refused} refused");
     assert!(began.elapsed() < 4 * SECOND, "{:?}", began.elapsed());
@@ -174,7 +178,8 @@ async fn streams_continue_in_both_directions_while_their_windows_widen() {
         let echoes = [0, 10, 15, 20].map(|pause| {
             let (response, mut stream) = begin(&mut client, "/stream");
             tokio::spawn(async move {
-                let (mut body, mut echoed) = (response.await.unwrap().into_body(), Vec::new());
+                let mut body = response.await.unwrap().into_body();
+                let mut echoed = Vec::new();
                 for end in (1..=100).map(|piece| piece * 10_000) {
                     sleep(Duration::from_millis(pause)).await;
                     stream.send_data(VALUE.slice(echoed.len()..end), false).unwrap();

@@ -43,7 +43,8 @@ impl Overlap<'_> {
 impl std::fmt::Display for Overlap<'_> {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Overlap { outer, inner } = self;
-        let (short, long) = (word(&outer.prefix), word(&inner.prefix));
+        let short = word(&outer.prefix);
+        let long = word(&inner.prefix);
         write!(
             to,
             "prefix {short} of tenant {} covers the prefix {long} of tenant {}",

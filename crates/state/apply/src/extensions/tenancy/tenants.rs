@@ -206,7 +206,9 @@ impl Tenants {
                 return Err(InvalidTenant::UserTaken(user.to_owned(), other.name.clone()));
             }
         }
-        let (name, prefix, user) = (name.clone(), Bytes::copy_from_slice(prefix), user.to_owned());
+        let name = name.clone();
+        let prefix = Bytes::copy_from_slice(prefix);
+        let user = user.to_owned();
         Ok(Some(Tenant { name, prefix, quota, user, ceiling: 0, write_rate }))
     }
 }

@@ -6,7 +6,9 @@ use testkit::Random;
 use super::*;
 
 fn tenant(name: &str, prefix: &[u8], user: &str) -> Tenant {
-    let (name, prefix, user) = (name.to_owned(), Bytes::copy_from_slice(prefix), user.to_owned());
+    let name = name.to_owned();
+    let prefix = Bytes::copy_from_slice(prefix);
+    let user = user.to_owned();
     Tenant { name, prefix, quota: 1 << 20, user, ..Tenant::default() }
 }
 
@@ -75,7 +77,8 @@ fn no_tenant_shortens_the_retention_of_automatic_compaction() {
                 .collect(),
         };
         let shared = tenancy.stored_floor(SHARED);
-        let (with, without) = (tenancy.expired(true, known), tenancy.expired(false, known));
+        let with = tenancy.expired(true, known);
+        let without = tenancy.expired(false, known);
         assert!(with <= shared, "{tenancy:?} expires up to {with}");
         assert!(with == without || with == shared, "{tenancy:?} keeps more than the retention");
         held += usize::from(with < without);
@@ -87,12 +90,15 @@ fn no_tenant_shortens_the_retention_of_automatic_compaction() {
 fn tenant_requests_are_validated_at_their_boundaries() {
     let tenants = Tenants::new(vec![tenant("shop", b"/shop/", "ann")]);
     let check = |name: &str, prefix: Option<&'static str>, quota: Option<i64>, user: Option<&str>| {
-        let (name, prefix, user) = (name.to_owned(), prefix.map(Bytes::from), user.map(str::to_owned));
+        let name = name.to_owned();
+        let prefix = prefix.map(Bytes::from);
+        let user = user.map(str::to_owned);
         tenants
             .check(&ChangeTenantRequest { name, prefix, quota, user, ..ChangeTenantRequest::default() })
             .map_err(|error| error.to_string())
     };
-    let (prefix, quota) = (Some("/b/"), Some(10_000));
+    let prefix = Some("/b/");
+    let quota = Some(10_000);
     let refused = [
         (check("", prefix, quota, None), "the name of a tenant"),
         (check("-b", prefix, quota, None), "the name of a tenant"),

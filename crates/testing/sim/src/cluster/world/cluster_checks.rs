@@ -57,7 +57,8 @@ impl Verifier<'_> {
             }
             // Raft and the state machine have the same configuration once raft knows the applied index.
             let checked = self.world.inspect(machine, |thread| {
-                let (raft, member) = (engine::status(thread), &thread.member);
+                let raft = engine::status(thread);
+                let member = &thread.member;
                 let is_current = raft.applied.0 == member.applied_index();
                 match is_current && member.log.borrow().base() <= raft.applied.0 {
                     true => checks::check_same_conf(

@@ -55,7 +55,8 @@ impl World {
         let lost = !self.healed && self.env.plan.allows(Fault::WatchLoss) && self.env.random.one_in(150);
         let mut watchers = std::mem::take(&mut self.watchers);
         let watcher = &mut watchers[number];
-        let (waker, disk) = (watcher.waker.clone(), self.slots[machine].disk.clone());
+        let waker = watcher.waker.clone();
+        let disk = self.slots[machine].disk.clone();
         let state = self.inspect(machine, |thread| {
             let stream = Stream { thread, shard: &thread.member.shards[shard], id: stream };
             if let Some((step, _)) = watcher.deferred.take()
@@ -105,7 +106,8 @@ impl World {
         self.watchers = watchers;
         self.wake_threads(machine);
         let World { env, watchers, .. } = self;
-        let (watcher, random) = (&mut watchers[number], &mut env.random);
+        let watcher = &mut watchers[number];
+        let random = &mut env.random;
         match state.unwrap_or(Ok(StreamState::Canceled))? {
             _ if lost => {
                 env.fault_counts.count(Fault::WatchLoss);

@@ -126,10 +126,8 @@ impl FaultInjector<'_> {
         // Its connections are closed, and some members notice.
         if self.world.random.one_in(2) {
             for other in 0..self.world.members.len() {
-                let (incarnation, when) = (
-                    self.world.members[other].incarnation,
-                    self.world.now + self.world.random.below(MILLISECOND * 50),
-                );
+                let incarnation = self.world.members[other].incarnation;
+                let when = self.world.now + self.world.random.below(MILLISECOND * 50);
                 if other != at && !self.world.random.one_in(4) {
                     self.world.fault_counts.count(Fault::Hint);
                     self.world.event_queue.at(when, Event::LeaderGone { at: other, incarnation, leader: id });
@@ -154,7 +152,8 @@ impl FaultInjector<'_> {
 
     fn pause(&mut self, at: usize) {
         let until = self.world.now + 1 + self.world.random.below(3 * ELECTION);
-        let (now, member) = (self.world.now, &mut self.world.members[at]);
+        let now = self.world.now;
+        let member = &mut self.world.members[at];
         if member.node.is_some() && member.paused_until <= now {
             member.paused_until = until;
             self.world.fault_counts.count(Fault::Pause);

@@ -48,13 +48,15 @@ async fn list(mut call: Call, scope: Scope, location: Location) -> Result<(), Fa
             Ok::<_, Failure>((revision_flag, revision_flag.parse_at(point_in_time::now())?))
         })
     };
-    let (since, until) = (parse("since").transpose()?, parse("until").transpose()?);
+    let since = parse("since").transpose()?;
+    let until = parse("until").transpose()?;
     let wanted =
         Wanted { timeline: location.timeline, until: until.map_or(Until::Newest, |(_, point)| point.into()) };
     let choice =
         backup::Store { cluster: location.cluster.or(named), ..location.open()? }.choose(wanted).await?;
     let history = History::open(&choice.archive, wanted).await?;
-    let (id, timeline) = (choice.archive.cluster, &history.timeline);
+    let id = choice.archive.cluster;
+    let timeline = &history.timeline;
     eprintln!("Reading {}, which end with {}.", location.title(id), described(timeline.last()));
     if !timeline.is_latest {
         eprintln!("These are the changes of timeline {}, an earlier history of this cluster.", timeline.id);
@@ -74,7 +76,8 @@ async fn list(mut call: Call, scope: Scope, location: Location) -> Result<(), Fa
     let last = history.timeline.last().revision;
     check_since(&history, since)?;
     let until = if let Some(until) = until { revision(&history, until).await? } else { last };
-    let (is_cut_short, until) = (until > last, until.min(last));
+    let is_cut_short = until > last;
+    let until = until.min(last);
     let after = if let Some(since) = since { revision(&history, since).await? } else { 0 };
     if after > until {
         return Err(since_too_late(after, until));
@@ -142,7 +145,8 @@ struct Listing<'a> {
 impl Listing<'_> {
     /// Prints the entries after revision `after` and up to `until`, and names the periods that are missing.
     async fn read_back(&mut self, after: i64, mut until: i64) -> Result<(), Failure> {
-        let (has_since, first) = (self.call.flags.is_given("since"), self.history.first());
+        let has_since = self.call.flags.is_given("since");
+        let first = self.history.first();
         let mut left = limit(self.call);
         // `earlier` is the number of additional, older full backups that a replay spans. Without a limit, one replay over all of them is quicker than several.
         let mut earlier = if left == usize::MAX { usize::MAX } else { 0 };
@@ -201,7 +205,8 @@ impl Listing<'_> {
         revisions: RangeInclusive<i64>,
         left: &mut usize,
     ) -> Result<bool, Failure> {
-        let (call, request) = (self.call, self.request.clone());
+        let call = self.call;
+        let request = self.request.clone();
         let (filter, pending, pages) = Default::default();
         let author = AuthorFilter::of(call);
         let mut search = Search {

@@ -27,7 +27,8 @@ pub(super) struct Printer {
 
 impl Printer {
     pub(super) fn new(call: &Call, output: &Output, flags: String) -> Result<Printer, Failure> {
-        let (is_json, with_keys) = (output.is_json("log")?, call.flags.is_set("keys"));
+        let is_json = output.is_json("log")?;
+        let with_keys = call.flags.is_set("keys");
         Ok(Printer { flags, is_json, with_keys, day: String::new(), roots: vec![ROOT.into()] })
     }
 

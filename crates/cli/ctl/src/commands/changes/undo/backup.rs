@@ -85,7 +85,8 @@ impl Backup {
             timeline: location.timeline,
             until: revision_flag.map_or(Until::Newest, |(_, point)| point.into()),
         };
-        let (own, source) = (cluster.id, location.clone());
+        let own = cluster.id;
+        let source = location.clone();
         let read = async move || {
             let (choice, found) = choose(&source, own, wanted).await?;
             let timeline = found.as_ref().map(|found| found.timeline).or(wanted.timeline);
@@ -135,9 +136,11 @@ impl Backup {
         // If the checksum differs from `--plan`, `--seen` is a revision of another history, and the backups' revision of that number is not used.
         let seen =
             seen.filter(|seen| (to..=past.last).contains(seen) && has_given_sum(call, &past, *seen, to));
-        let (timeline, is_named) = (backups.timeline.id, location.timeline.is_some());
+        let timeline = backups.timeline.id;
+        let is_named = location.timeline.is_some();
         let named = location.cluster.or((id != own).then_some(id));
-        let (flags, is_latest) = (location.with(named, Some(timeline)).flags(), backups.timeline.is_latest);
+        let flags = location.with(named, Some(timeline)).flags();
+        let is_latest = backups.timeline.is_latest;
         let backup = Backup { past, to, seen, flags, is_latest };
         if id == own && backup.is_of_other_history(cluster).await? {
             let what = format!(
@@ -168,7 +171,10 @@ impl Backup {
 
     /// Whether the cluster's keys show that it never had the wanted state.
     async fn is_of_other_history(&self, cluster: &Cluster) -> Result<bool, Failure> {
-        let (link, then, mut count, mut differs) = (cluster.link(), self.keys(self.to), 0, false);
+        let link = cluster.link();
+        let then = self.keys(self.to);
+        let mut count = 0;
+        let mut differs = false;
         let range = KeyRange::from_request(&then.key, &then.range_end);
         let compare = |live: KeyValue| {
             count += usize::from(self.past.collected.has(&live.key));
@@ -209,7 +215,8 @@ impl Backup {
         to: i64,
     ) -> Result<Vec<Difference>, Failure> {
         let is_selected = |pair: &&KeyValue| self.past.collected.selects(&pair.key);
-        let (mut wanted, mut found) = (self.past.pairs(to).filter(is_selected).peekable(), Vec::new());
+        let mut wanted = self.past.pairs(to).filter(is_selected).peekable();
+        let mut found = Vec::new();
         let deleted = |pair: &KeyValue| Difference { before: None, after: Some(pair.clone()) };
         let compare = |live: KeyValue| {
             found.extend(std::iter::from_fn(|| wanted.next_if(|pair| pair.key < live.key)).map(deleted));
@@ -249,7 +256,8 @@ async fn choose(
     own: u64,
     wanted: Wanted,
 ) -> Result<(Choice, Option<RestorePoint>), Error> {
-    let (store, mut id) = (location.open()?, location.cluster.unwrap_or(own));
+    let store = location.open()?;
+    let mut id = location.cluster.unwrap_or(own);
     // The backups of another cluster are used only if `--backup-cluster` names it, or if the running cluster has replaced it.
     if location.cluster.is_none() {
         match store.id_with(own, wanted).await {

@@ -45,7 +45,8 @@ pub(super) enum Deletion {
 
 /// Finds the start of the deletion of an unencrypted object, as of revision `at`.
 pub(super) async fn of_object(history: History<'_>, key: &Bytes, at: i64) -> Result<Deletion, Failure> {
-    let (mut before, mut began) = (at + 1, None);
+    let mut before = at + 1;
+    let mut began = None;
     loop {
         let request = HistoryRequest { key: key.clone(), with_values: true, limit: PAGE, before };
         let page = history.versions(request).await?;

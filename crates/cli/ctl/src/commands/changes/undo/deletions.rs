@@ -116,7 +116,8 @@ impl Writer<'_> {
         if let Some(range) = self.untouched.take_if(|_| at > self.checked) {
             let (key, range_end) = range.clone();
             let filter = Some(LogFilter { deletions_only: true, ..LogFilter::default() });
-            let (from_revision, to_revision) = (self.checked + 1, at);
+            let from_revision = self.checked + 1;
+            let to_revision = at;
             let request = LogRequest {
                 key,
                 range_end,

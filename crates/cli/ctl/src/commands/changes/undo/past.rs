@@ -29,7 +29,8 @@ pub(super) struct CollectedKeys {
 
 impl CollectedKeys {
     pub(super) fn of(scope: &Scope) -> CollectedKeys {
-        let ((key, range_end), container) = (scope.range(), scope.container());
+        let (key, range_end) = scope.range();
+        let container = scope.container();
         let mut whole = BTreeSet::from_iter(scope.is_exact.then(|| key.clone()));
         if let Some(container) = &container {
             let accounts = [container, &Container::namespace(&container.root, "default")]

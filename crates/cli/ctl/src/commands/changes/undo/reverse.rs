@@ -30,7 +30,8 @@ impl Undo<'_> {
     /// Returns the text with the command that undoes the revisions in `written`, or an empty text if there are none. Revisions in between that changed nothing under the prefix are added to `written`, which keeps the command short.
     pub(super) async fn reverse(&mut self) -> Result<String, Failure> {
         let Some(span) = self.written.span() else { return Ok(String::new()) };
-        let (to, seen) = (span.start() - 1, *span.end());
+        let to = span.start() - 1;
+        let seen = *span.end();
         let mut foreign = BTreeSet::new();
         for gap in self.written.gaps(span) {
             match self.changed_in(gap.clone()).await? {
@@ -40,7 +41,8 @@ impl Undo<'_> {
         }
         let done = self.steps.iter().filter(|step| step.action == Action::AlreadyDone);
         let mut left: BTreeSet<&Bytes> = done.map(|step| &step.key).collect();
-        let (mut sum, mut has_leases) = (PlanSum::default(), false);
+        let mut sum = PlanSum::default();
+        let mut has_leases = false;
         self.visit(self.request(seen, to), |part| {
             for difference in &part {
                 fingerprint::add_difference(&mut sum, difference);

@@ -45,7 +45,9 @@ pub(super) async fn search(
         Goal::Deletion | Goal::EarlierDeletion => (end, end),
     };
     // `earlier` is the number of additional, older full backups to span. When a replay is repeated from an earlier full backup, `extended` has the first and last revision of the previous attempt.
-    let (mut earlier, mut extended, mut is_blocked) = (0, None, false);
+    let mut earlier = 0;
+    let mut extended = None;
+    let mut is_blocked = false;
     loop {
         let route = backups.route(passed, until, earlier, 0);
         if let Some((first, last)) = extended
@@ -66,7 +68,8 @@ pub(super) async fn search(
                 continue;
             }
         };
-        let (history, first) = (History::Backups(&past), route.full.revision);
+        let history = History::Backups(&past);
+        let first = route.full.revision;
         let deletion = match (&collected.container, goal) {
             (None, _) => Deletion::None,
             (Some(container), Goal::State { to, .. }) => {
@@ -121,7 +124,8 @@ async fn replay(
     route: &Route,
     collected: &CollectedKeys,
 ) -> Result<PastVersions, Error> {
-    let (mut past, mut line) = (PastVersions::new(collected.clone(), route.full.moment()), Line::new());
+    let mut past = PastVersions::new(collected.clone(), route.full.moment());
+    let mut line = Line::new();
     let progress = &mut |what: &str, done, total| line.draw(what, done, total);
     backups.replay_in_memory(route, &|key| collected.has(key), &mut past, progress).await?;
     Ok(past)
@@ -130,7 +134,8 @@ async fn replay(
 /// Whether the version of an encrypted container in the full backup can be the one that began its deletion: it was written again
 /// soon, or it is a Namespace that had lost its default ServiceAccount.
 fn may_be_marked(past: &PastVersions, container: &Container) -> bool {
-    let (key, first) = (container.key(), past.first);
+    let key = container.key();
+    let first = past.first;
     let has_account =
         |one: &Container| one.default_account().is_none_or(|key| past.at(&key, first.revision).is_some());
     let is_swept = !has_account(container) && has_account(&Container::namespace(&container.root, "default"));
@@ -140,7 +145,8 @@ fn may_be_marked(past: &PastVersions, container: &Container) -> bool {
 
 /// The failure for a search whose result, `past`, does not contain the start of the container's deletion.
 pub(super) fn not_found(backups: &backup::History, past: &PastVersions, container: &Container) -> Failure {
-    let (name, first) = (title(container), past.first.revision);
+    let name = title(container);
+    let first = past.first.revision;
     let gap = backups.last_change(first).unwrap_or(backups.first().revision);
     let why = if past.at(&container.key(), past.last).is_some_and(|pair| !is_terminating(&pair.value)) {
         format!(

@@ -104,7 +104,8 @@ impl Undo<'_> {
              If the undo is interrupted, list the missing objects with: {rest}",
             QUIET.as_secs()
         );
-        let (mut steps, plan) = (mem::take(&mut self.steps), (self.seen, self.sum));
+        let mut steps = mem::take(&mut self.steps);
+        let plan = (self.seen, self.sum);
         let result = self.rounds(&mut steps).await;
         (self.steps, (self.seen, self.sum)) = (steps, plan);
         result.map_err(|Failure { message, code }| {
@@ -125,7 +126,8 @@ impl Undo<'_> {
             let left = done.iter().filter(|step| step.action == Action::MaybeMarked);
             let left: BTreeSet<Bytes> = left.map(|step| step.key.clone()).collect();
             self.steps.retain(|step| step.action != Action::Change || !left.contains(&step.key));
-            let (deletions, batch) = (self.deletions(), self.batch());
+            let deletions = self.deletions();
+            let batch = self.batch();
             let Undo { steps, rules, written, .. } = self;
             let progress = deletions.write(steps, rules, batch, written, None).await?;
             steps.truncate(progress.steps);
@@ -141,7 +143,8 @@ impl Undo<'_> {
 
     /// Plans the steps for the lost objects, once no further object has been lost for [`QUIET`]. The number of objects is finite, so the wait ends.
     async fn plan_when_quiet(&mut self, containers: &BTreeSet<Container>) -> Result<(), Failure> {
-        let (mut lost, mut last_loss) = (BTreeSet::new(), Instant::now());
+        let mut lost = BTreeSet::new();
+        let mut last_loss = Instant::now();
         loop {
             (self.seen, self.sum) = (deletions::revision(self.cluster).await?, PlanSum::default());
             self.steps.clear();

@@ -69,14 +69,16 @@ pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
     cluster.remember_revision(cluster.revision).await;
     let pairs = pairs(&cluster, &tenant.prefix, path).await?;
     let leases = leases(&cluster, pairs.leases.clone()).await?;
-    let (revision, key_count, lease_count) = (cluster.revision, pairs.rows.len(), leases.len());
+    let revision = cluster.revision;
+    let key_count = pairs.rows.len();
+    let lease_count = leases.len();
     save(Path::new(path), revision, pairs, &leases).map_err(|error| cannot_write(path, error))?;
     output::line(&if is_json {
         let file = json_string(path);
         format!(r#"{{"file":{file},"revision":{revision},"keys":{key_count},"leases":{lease_count}}}"#)
     } else {
-        let (keys, leases) =
-            (human::count(key_count, "key", "keys"), human::count(lease_count, "lease", "leases"));
+        let keys = human::count(key_count, "key", "keys");
+        let leases = human::count(lease_count, "lease", "leases");
         format!("Exported tenant {name} at revision {revision} to {path}: {keys}, {leases}")
     })
 }
@@ -93,7 +95,8 @@ fn directory(path: &Path) -> &Path {
 
 /// Reads the keys with a prefix, at the revision at which the command began, into a temporary file beside `path`.
 async fn pairs(cluster: &Cluster, prefix: &Bytes, path: &str) -> Result<Spool, Failure> {
-    let (range_end, revision) = (prefix_end(prefix), cluster.revision);
+    let range_end = prefix_end(prefix);
+    let revision = cluster.revision;
     let mut request =
         RangeRequest { key: prefix.clone(), range_end, revision, limit: PAGE, ..Default::default() };
     let file =

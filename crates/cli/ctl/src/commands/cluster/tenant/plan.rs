@@ -170,7 +170,8 @@ impl Change {
         let kind = kind.or(is_new.then_some(Type::Readwrite));
         if self.sets_user() && kind.is_none() && !found.iter().any(is_inside) {
             // This move would leave the role empty, and a repetition of the command would then set it up with `readwrite`. So it is refused.
-            let (role, prefix) = (role(name), shell::word(prefix));
+            let role = role(name);
+            let prefix = shell::word(prefix);
             return Err(format!(
                 "role {role} has no permission for exactly the tenant's prefix, so it cannot be moved; first \
                  grant it what it needs in the new prefix, as with `cairn role grant-permission {role} read \

@@ -21,7 +21,8 @@ pub(super) async fn read(cluster: &Cluster, change: &Change) -> Result<Access, E
         return Ok(Access::default());
     }
     let record = permissions(cluster, move_record(&change.after.name)).await?;
-    let (role, user) = (role(&change.after.name), &change.after.user);
+    let role = role(&change.after.name);
+    let user = &change.after.user;
     let users = cluster.send(AuthUserListRequest {}).await?.users;
     let mut access = Access { has_user: users.contains(user), record, ..Access::default() };
     access.role = permissions(cluster, role.clone()).await?;
@@ -46,7 +47,9 @@ async fn permissions(cluster: &Cluster, role: String) -> Result<Option<Vec<Permi
 
 /// Performs a step that changes a user or a role. Returns a message for the operator, if there is one.
 pub(super) async fn write(cluster: &Cluster, tenant: &Tenant, step: Step) -> Result<Option<String>, Error> {
-    let (role, user, name) = (role(&tenant.name), tenant.user.clone(), human::one_line(&tenant.user));
+    let role = role(&tenant.name);
+    let user = tenant.user.clone();
+    let name = human::one_line(&tenant.user);
     let record = move_record(&tenant.name);
     let written = match step {
         Step::Save(_) => Ok(None),
@@ -95,8 +98,9 @@ pub(super) async fn report(cluster: &Cluster, change: &Change, has_changed: bool
     if tenant.user.is_empty() {
         return Ok(());
     }
-    let (access, shown, role) =
-        (read(cluster, change).await?, human::one_line(&tenant.user), role(&tenant.name));
+    let access = read(cluster, change).await?;
+    let shown = human::one_line(&tenant.user);
+    let role = role(&tenant.name);
     if !access.has_user {
         eprintln!(
             "The tenant's user {shown} does not exist. To add the user, run the command again with --user; \
@@ -126,7 +130,8 @@ pub(super) async fn report(cluster: &Cluster, change: &Change, has_changed: bool
 
 /// A permission as the arguments of `role grant-permission`.
 fn shown(permission: &Permission) -> String {
-    let (kind, key) = (permission.perm_type().as_str_name().to_lowercase(), shell::word(&permission.key));
+    let kind = permission.perm_type().as_str_name().to_lowercase();
+    let key = shell::word(&permission.key);
     match &permission.range_end[..] {
         [] => format!("`{kind} {key}`"),
         [0] => format!("`{kind} {key} --from-key`"),

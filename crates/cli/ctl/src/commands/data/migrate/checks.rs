@@ -26,7 +26,8 @@ enum Finding {
 /// # Errors
 /// The member list is not available.
 pub(super) async fn all(members: &mut Members, replaced: &BTreeMap<String, String>) -> Result<bool, Failure> {
-    let (all, to) = (members.query_all().await?, members.to);
+    let all = members.query_all().await?;
+    let to = members.to;
     let mut is_fit = true;
     let mut print = |about: &str, found: Finding| {
         let (mark, message) = match found {
@@ -260,7 +261,8 @@ async fn entries(members: &Members, all: &[Member]) -> Finding {
     let oldest = etcds(all).find(|(version, _)| *version < (3, 6, 0));
     let crashing = etcds(all).find(|(version, _)| ((3, 7, 0)..(3, 7, 4)).contains(version));
     if let (Some((_, old)), Some((_, new))) = (oldest, crashing) {
-        let (old, new) = (old.described(), new.described());
+        let old = old.described();
+        let new = new.described();
         return Fail(format!(
             "{new} crashes on Raft entries that {old} writes at startup: upgrade the etcd 3.7 member to 3.7.4"
         ));

@@ -65,7 +65,8 @@ impl Probe<'_> {
     async fn is_vacant(&self, entries: &[Entry]) -> bool {
         let keys = || entries.iter().map(|entry| &entry.key);
         let Some((least, greatest)) = keys().min().zip(keys().max()) else { return true };
-        let (key, range_end) = (least.clone(), [greatest, &b"\0"[..]].concat().into());
+        let key = least.clone();
+        let range_end = [greatest, &b"\0"[..]].concat().into();
         let count = RangeRequest { key, range_end, count_only: true, ..Default::default() };
         self.cluster.send(count).await.is_ok_and(|range| range.count == 0)
     }
@@ -97,7 +98,8 @@ impl Probe<'_> {
         verb: &str,
         request: impl Fn(&[Entry]) -> TxnRequest,
     ) -> Result<Vec<Option<Found>>, Failure> {
-        let (request, in_flight) = (&request, entries.len().div_ceil(self.batch).min(CONCURRENT));
+        let request = &request;
+        let in_flight = entries.len().div_ceil(self.batch).min(CONCURRENT);
         let batches = entries.chunks(self.batch).map(|mut rest| async move {
             let mut all = Vec::new();
             while !rest.is_empty() {

@@ -66,7 +66,8 @@ impl Reverse {
         // Without a checksum, the command could run on a cluster with another history. It then lacks `--yes`, and shows its plan first.
         let plan = sum.ok().map(|sum| sum.value());
         let is_confirmed = plan.is_some() && !tty::stdout().is_terminal();
-        let (keys, extent) = (Keys::Prefix(prefix.to_vec()), Extent::Changes { to, seen, plan });
+        let keys = Keys::Prefix(prefix.to_vec());
+        let extent = Extent::Changes { to, seen, plan };
         let line = Command { keys, extent, flags, is_confirmed }.text(&cluster.flags);
         let role = if plan.is_some() { "" } else { ", with the role root" };
         format!("To undo it{role}: {line}\n")

@@ -191,7 +191,8 @@ impl Source {
         let mut copy = self.copy.borrow_mut();
         let end = copy.seek(SeekFrom::Start(*offset))? + PART_BYTES;
         let mut copy = BufReader::with_capacity(BLOCK, &mut *copy);
-        let (mut part, mut block) = (Vec::with_capacity(limit), BytesMut::with_capacity(BLOCK));
+        let mut part = Vec::with_capacity(limit);
+        let mut block = BytesMut::with_capacity(BLOCK);
         while part.len() < limit && *offset < end {
             let mut head = [[0_u8; 8]; 5];
             copy.read_exact(head.as_flattened_mut())?;
@@ -199,7 +200,8 @@ impl Source {
             block.resize((key_length + value_length) as usize, 0);
             copy.read_exact(&mut block)?;
             *offset += (size_of_val(&head) + block.len()) as u64;
-            let (key, value) = (block.split_to(key_length as usize).freeze(), block.split().freeze());
+            let key = block.split_to(key_length as usize).freeze();
+            let value = block.split().freeze();
             part.push(self.renamed(Entry {
                 key,
                 value,

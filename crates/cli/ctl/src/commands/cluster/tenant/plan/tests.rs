@@ -36,9 +36,11 @@ impl State {
         let change = Change::new(&self.tenants, request.clone())?;
         let user = &change.after.user;
         let holders = Vec::from_iter(self.holders.clone());
-        let (role, record) = (self.role.clone(), self.record.clone());
+        let role = self.role.clone();
+        let record = self.record.clone();
         let access = Access { role, holders, has_user: self.users.contains(user), record };
-        let (mut state, mut states) = (self.clone(), vec![self.clone()]);
+        let mut state = self.clone();
+        let mut states = vec![self.clone()];
         for step in change.steps(&access)? {
             match step {
                 Step::Save(request) => {
@@ -76,7 +78,9 @@ impl State {
 }
 
 fn request(name: &str, prefix: Option<&'static str>, user: Option<&str>) -> ChangeTenantRequest {
-    let (name, prefix, user) = (name.to_owned(), prefix.map(Bytes::from), user.map(str::to_owned));
+    let name = name.to_owned();
+    let prefix = prefix.map(Bytes::from);
+    let user = user.map(str::to_owned);
     ChangeTenantRequest { name, prefix, user, quota: Some(1 << 20), ..Default::default() }
 }
 
@@ -104,7 +108,8 @@ fn generated(below: &mut impl FnMut(usize) -> usize) -> (State, ChangeTenantRequ
     let role = (below(8) > 0).then_some(role);
     let users = BTreeSet::from_iter(USERS[1..].iter().filter(|_| below(5) > 0).map(|user| user.to_string()));
     let holders = users.iter().filter(|_| role.is_some() && below(2) > 0).cloned().collect();
-    let (prefix, user) = (PREFIXES.get(below(10)).copied(), USERS.get(below(6)).copied());
+    let prefix = PREFIXES.get(below(10)).copied();
+    let user = USERS.get(below(6)).copied();
     let write_rate = [None, Some(0), Some(5_000)][below(3)];
     (
         State { tenants, users, holders, role, record: None },
@@ -121,8 +126,10 @@ fn an_interrupted_command_grants_no_extra_access_and_can_resume() {
             let (before, request) = generated(&mut |limit| random.below(limit));
             let Ok(states) = before.run(&request) else { continue };
             let after = states.last().unwrap();
-            let (first, last) = (before.rights(), after.rights());
-            let (most, least) = (&first | &last, &first & &last);
+            let first = before.rights();
+            let last = after.rights();
+            let most = &first | &last;
+            let least = &first & &last;
             for state in &states {
                 let case = || format!("{request:?}\nfrom {before:?}\nat {state:?}");
                 assert!(state.rights().is_subset(&most), "too much access: {}", case());
@@ -183,7 +190,8 @@ fn tenant_prefixes_nest_only_at_a_slash() {
     let prefixes =
         ["/cp1", "/cp1/", "/cp10", "/cp10/", "/cp1/inner", "/cp1-b", "/cp-", "/cp-b", "a", "ab", "a/b"];
     for (first, second) in prefixes.into_iter().flat_map(|first| prefixes.map(|second| (first, second))) {
-        let (short, long) = (first.min(second), first.max(second));
+        let short = first.min(second);
+        let long = first.max(second);
         let both = set(&set(&Tenants::default(), "one", first).unwrap(), "two", second);
         let is_same = short == long.trim_end_matches('/') || short == long;
         let is_refused = is_same || [("/cp-", "/cp-b"), ("a", "ab")].contains(&(short, long));
